@@ -18,19 +18,24 @@ from raftpay.money import notation
 from raftpay.money.units import FIXED, NO_UNITS, Units, decimals_of
 
 MINOR_HELP: Final = "The amount is in minor units (cents): 1234 is 12.34 EUR."
-_UNITS: Final = "raftpay.units"
+# The key in click's `context.meta` under which `use_units` stores its function.
+_UNITS_KEY: Final = "raftpay.units"
 
 
-def use_units(ask: Callable[[], Units]) -> None:
-    """Register `ask`, which fetches the decimals of custom currencies. `decimals` calls it once, when first needed."""
-    click.get_current_context().meta[_UNITS] = cache(ask)
+def use_units(fetch_units: Callable[[], Units]) -> None:
+    """Register the function that returns the number of decimals of each custom currency (a "unit").
+
+    `decimals` calls that function at most once, and only for a currency whose decimals are not built in.
+    """
+    click.get_current_context().meta[_UNITS_KEY] = cache(fetch_units)
 
 
 def decimals(currency: str) -> int:
     """Return how many decimals a currency has. A custom currency needs the cluster, so this can raise ClientError."""
-    context = None if not currency or currency in FIXED else click.get_current_context(silent=True)
-    ask = None if context is None else context.meta.get(_UNITS)  # This is the function that `use_units` registered.
-    return decimals_of(currency, NO_UNITS if ask is None else ask())
+    is_custom = currency and currency not in FIXED
+    context = click.get_current_context(silent=True) if is_custom else None
+    fetch_units = None if context is None else context.meta.get(_UNITS_KEY)
+    return decimals_of(currency, NO_UNITS if fetch_units is None else fetch_units())
 
 
 def parse_amount(text: str, currency: str, *, is_minor: bool) -> int:
@@ -48,36 +53,37 @@ def parse_amount(text: str, currency: str, *, is_minor: bool) -> int:
             f"{text} could mean {text}.{zeros} {currency} or {as_minor} {currency}: "
             f"write {text}.{zeros} for the one, {as_minor} (or {text} with --minor) for the other"
         )
-    return money.parse(_plain(text, currency), currency, exponent=decimals(currency))
+    return money.parse(_to_plain_notation(text, currency), currency, exponent=decimals(currency))
 
 
 def parse_account_amount(account_id: str, currency: str, text: str, *, is_minor: bool) -> int:
     """Convert a typed amount such as "12.34 EUR" to minor units, checking that its currency matches the account's."""
-    amount, named = split_currency(text)
-    if named not in ("", currency):
-        raise money.AmountError(f"{account_id} is in {currency}, not in {named}: nothing was sent")
+    amount, typed_code = split_currency(text)
+    if typed_code not in ("", currency):
+        raise money.AmountError(f"{account_id} is in {currency}, not in {typed_code}: nothing was sent")
     return 0 if amount == "0" else parse_amount(amount, currency, is_minor=is_minor)
 
 
-def _plain(text: str, currency: str) -> str:
+def _to_plain_notation(text: str, currency: str) -> str:
     """Rewrite a regional form for `money.parse`, such as "1.234,50" as "1234.50". Raises AmountError if ambiguous."""
-    found = notation.split_amount(text)
+    parts = notation.split_amount(text)
     places = decimals(currency)
-    # Do not normalize these two forms, so that the parser refuses them. ".50" is what a shell makes of $1.50, and "12
-    # 345" may have been meant as two arguments.
-    if found is None or re.fullmatch(r"[.,].*|[0-9 ]+", text):
+    # Leave two forms unchanged, so that `money.parse` refuses them. ".50" is what a shell makes of $1.50, and digits
+    # with spaces, such as "12 345", may have been meant as two arguments.
+    if parts is None or re.fullmatch(r"[.,].*|[0-9 ]+", text):
         return text
     # In a currency with three decimals or more, such as KWD, "1.234" is the ordinary form, and does not mean 1234.
     if places >= 3 and re.fullmatch(r"[0-9]+\.[0-9]{3}", text):
         return text
-    if found.is_ambiguous and not notation.is_grouped(text, currency):
+    if parts.is_ambiguous and not notation.is_grouped(text, currency):
         raise money.AmountError(
-            f"{notation.describe_ambiguity(text, found)} {currency}: write it without thousands separators, and with "
+            f"{notation.describe_ambiguity(text, parts)} {currency}: write it without thousands separators, and with "
             + (f"a point and {places} decimals" if places else "no decimals")
         )
-    # Either all readings agree, or the comma separates thousands, which is the first reading.
-    decimal_mark = next(iter(found.readings))
-    return notation.plain_number(found, decimal_mark, currency, places)
+    # `readings` has the number's value for each possible decimal mark. Here either all those values agree, or the comma
+    # is known to separate thousands, and that reading comes first.
+    decimal_mark = next(iter(parts.readings))
+    return notation.plain_number(parts, decimal_mark, currency, places)
 
 
 def split_currency(text: str) -> tuple[str, str]:

@@ -22,7 +22,7 @@ from raftpay_cli.settings import DEADLINE_DEFAULT_S, DEADLINE_MAX_S, CliSettings
 from raftpay_cli.short_help import ShortHelpCommand, common_options, page
 from raftpay_cli.wrapping import wrapped_for
 
-# For each command, the options that name its target. Giving one twice with different values is an error.
+# For each command, the options that name what it acts on. Giving one twice with different values is an error.
 SUBJECT_OPTIONS: Final = {
     "account load": ("--sheet",),
     "pay": ("--sheet",),
@@ -32,22 +32,25 @@ SUBJECT_OPTIONS: Final = {
 
 
 def check_repeats(context: click.Context, words: list[str]) -> None:
-    """Warn if `words` gives an option two different values. If it is in SUBJECT_OPTIONS, raise UsageError."""
-    if context.resilient_parsing:
+    """Warn if the arguments `words` give an option two different values, or raise UsageError for a subject option.
+
+    The subject options are those in SUBJECT_OPTIONS.
+    """
+    if context.resilient_parsing:  # The shell is only asking for completions.
         return
     options = [each for each in context.command.params if isinstance(each, click.Option)]
-    given = _all_values(context, options, words)
+    values_by_name = _all_values(context, options, words)
     # `meta` is shared between a group and its command, so this finds options given before the command's name too.
-    earlier = context.meta.setdefault(__name__, {})
+    earlier_by_flag = context.meta.setdefault(__name__, {})
     for option in options:
-        if option.is_flag or option.name not in given:
+        if option.is_flag or option.name not in values_by_name:
             continue
         flag = option.opts[0]
-        values = given[option.name]
-        used = values if option.multiple else values[-1:]
-        if any(value not in used for value in (*earlier.get(flag, ()), *values)):
+        values = values_by_name[option.name]
+        effective = values if option.multiple else values[-1:]
+        if any(value not in effective for value in (*earlier_by_flag.get(flag, ()), *values)):
             _report_repeat(context, option)
-        earlier[flag] = used
+        earlier_by_flag[flag] = effective
 
 
 def warn(message: str) -> None:
@@ -108,12 +111,12 @@ class Duration(click.FloatRange):
 def _global_option(flag: str, field: str, **attributes: Any) -> click.Option:
     """Return an option that stores its value in this field of CliSettings, if the option was given."""
 
-    def keep(context: click.Context, _parameter: click.Parameter, value: Any) -> None:
+    def store(context: click.Context, _parameter: click.Parameter, value: Any) -> None:
         settings = context.ensure_object(CliSettings)
         if value is not None and value != ():
             setattr(settings, field, value)
 
-    return click.Option([flag], expose_value=False, callback=keep, **attributes)
+    return click.Option([flag], expose_value=False, callback=store, **attributes)
 
 
 def global_options() -> list[click.Parameter]:
@@ -177,10 +180,11 @@ class CliCommand(ShortHelpCommand):
         try:
             rest = super().parse_args(ctx, args)
         except click.NoSuchOption as error:
+            # Click takes a negative amount such as -5 for an unknown option. Give a clearer error for that case.
             if not error.option_name[1:2].isdigit():
                 raise
-            found = next(word for word in words if word.startswith(error.option_name))
-            raise click.UsageError(f"{found} is negative: an amount must be 0 or more", ctx) from error
+            number = next(word for word in words if word.startswith(error.option_name))
+            raise click.UsageError(f"{number} is negative: an amount must be 0 or more", ctx) from error
         check_repeats(ctx, words)
         return rest
 
@@ -189,7 +193,7 @@ class CliGroup(ShortHelpCommand, click.Group):
     """A click group whose commands accept the global options. It suggests a correction for a mistyped command."""
 
     command_class = CliCommand
-    group_class = type
+    group_class = type  # This tells click to give subgroups the class of their parent.
     # Words that people try as commands, each mapped to the suggestion that the error message makes.
     synonyms: ClassVar[Mapping[str, str]] = {}
 
@@ -199,10 +203,11 @@ class CliGroup(ShortHelpCommand, click.Group):
         return rest
 
     def short_page(self, context: click.Context) -> str:
-        rest = f"`{context.command_path} COMMAND -h` explains one. `--help` says more."
-        return page(context, self._short_lists(context), rest)
+        last_line = f"`{context.command_path} COMMAND -h` explains one. `--help` says more."
+        return page(context, self._short_help_sections(context), last_line)
 
-    def _short_lists(self, context: click.Context) -> dict[str, list[tuple[str, str]]]:
+    def _short_help_sections(self, context: click.Context) -> dict[str, list[tuple[str, str]]]:
+        """Return the sections of the `-h` page: for each title, rows of a name and its help."""
         return {
             "Commands": [(name, self.commands[name].get_short_help_str(60)) for name in self.list_commands(context)]
         }
@@ -214,12 +219,12 @@ class CliGroup(ShortHelpCommand, click.Group):
         if not name.startswith("-") and name not in self.list_commands(ctx) and not ctx.resilient_parsing:
             synonym = self.synonyms.get(name)
             nearest = [synonym] if synonym else difflib.get_close_matches(name, self.list_commands(ctx), n=1)
-            meant = (
+            hint = (
                 f", did you mean {nearest[0]!r}?"
                 if nearest
                 else f"; the commands are {', '.join(self.list_commands(ctx))}"
             )
-            ctx.fail(f"no such command {name!r}{meant}")
+            ctx.fail(f"no such command {name!r}{hint}")
         return super().resolve_command(ctx, args)
 
 
@@ -233,9 +238,9 @@ class DefaultCommandGroup(CliGroup):
             args = [self.default_command, *args]
         return super().parse_args(ctx, args)
 
-    def _short_lists(self, context: click.Context) -> dict[str, list[tuple[str, str]]]:
+    def _short_help_sections(self, context: click.Context) -> dict[str, list[tuple[str, str]]]:
         default = click.Context(self.commands[self.default_command], context, self.default_command)
-        return {"Common options": common_options(default), **super()._short_lists(context)}
+        return {"Common options": common_options(default), **super()._short_help_sections(context)}
 
 
 # The option --data, the directory of a local cluster. `CliSettings.directory` supplies its default.
@@ -247,7 +252,7 @@ data_option = click.option(
 )
 
 
-def _note_log_format(context: click.Context, _: click.Parameter, log_format: str) -> str:
+def _store_log_format(context: click.Context, _: click.Parameter, log_format: str) -> str:
     context.ensure_object(CliSettings).logs_json = log_format == "json"
     return log_format
 
@@ -259,7 +264,7 @@ log_format_option = click.option(
     default="text",
     envvar="RAFTPAY_LOG_FORMAT",
     is_eager=True,
-    callback=_note_log_format,
+    callback=_store_log_format,
     help="json: one object a line.  [default: $RAFTPAY_LOG_FORMAT, or text]",
 )
 

@@ -11,7 +11,10 @@ from typing import Any
 def stop_on_interrupt(
     task: "asyncio.Future[Any]", stop: Callable[[], None], say: Callable[[str], None]
 ) -> Iterator[None]:
-    """Within the block, make the first Ctrl-C (or SIGTERM) call `stop`, and the second cancel the task."""
+    """Within the block, make the first Ctrl-C (or SIGTERM) call `stop`, and the second cancel the task.
+
+    `stop` should ask the task to finish early with what it has. `say` prints a message for the user.
+    """
     interrupts = 0
 
     def interrupt() -> None:

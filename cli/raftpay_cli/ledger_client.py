@@ -1,4 +1,7 @@
-"""Code shared by the commands that talk to the ledger: opening a client, records as JSON, and refusal messages."""
+"""Code shared by the commands that talk to the ledger: opening a client, records as JSON, and refusal messages.
+
+An "event" here is an item that a command has sent to the ledger: a transfer, a transaction or an account.
+"""
 
 import contextlib
 import sys
@@ -34,6 +37,7 @@ def open_client(settings: CliSettings, *, follows_switch: bool = False, repeats:
 
     With --local, all reads go to one node, because nodes lag by different amounts and would give inconsistent answers.
     With `follows_switch`, the client also finds a standby cluster that has taken over, if --address lists it.
+    With `repeats`, its writes are marked as repeats after a loss, so that a refusal does not spend their ids.
     """
     if settings.is_local:
         addresses = [_node_to_read(settings)]
@@ -49,8 +53,8 @@ def open_client(settings: CliSettings, *, follows_switch: bool = False, repeats:
 
     def units() -> dict[str, int]:
         # Open a separate client, because most commands format their amounts after the main client is closed.
-        with connect() as other:
-            return other.units()
+        with connect() as units_client:
+            return units_client.units()
 
     use_units(units)
     with connect(repeats=repeats) as client:
@@ -88,7 +92,10 @@ def payment_addresses(settings: CliSettings) -> list[str]:
 
 
 def report_limit(settings: CliSettings, client: Client) -> str:
-    """If the caller sees only some accounts, say that the output leaves out the others, and return their prefix."""
+    """If the caller sees only some accounts, say that the output leaves out the others, and return their prefix.
+
+    The prefix is "" if the caller sees all accounts, or if the cluster could not be asked.
+    """
     prefix = ""
     if settings.certificate() is not None:
         with contextlib.suppress(ClientError):  # The command has its result, so it must not fail over this note.
@@ -112,14 +119,15 @@ def record_json(record: Record) -> dict[str, Any]:
         return {**msgspec.to_builtins(record), "legs": [*map(record_json, record.legs)], "conditions": conditions}
     if isinstance(record, AccountRecord):
         return {**msgspec.structs.asdict(record), "flags": names_of(AccountFlag, record.flags)}
-    written = {
+    formatted = {
         "flags": names_of(TransferFlag, record.flags),
         "value_date": record.value_date and str(record.value_date),
     }
-    return {**msgspec.structs.asdict(record), **written, "hold_id": record.hold_id}
+    return {**msgspec.structs.asdict(record), **formatted, "hold_id": record.hold_id}
 
 
 def result_json(event_id: str, result: Result, timestamp: int) -> dict[str, Any]:
+    """Convert the ledger's result for one event to a JSON object."""
     return {
         "id": event_id,
         "result": result.wire_name,

@@ -26,9 +26,11 @@ from raftpay.times import utc_text
 from raftpay_cli.streams import printable
 from raftpay_cli.wrapping import wrapped_for
 
+# The console's width for a pipe or a file. It is large, so that tables do not wrap.
 WIDTH_WITHOUT_TERMINAL: Final = 500
 # A table column that is allowed to wrap is never made narrower than this many characters.
 FOLDED_WIDTH_MIN: Final = 8
+# The colour of each status word, for `styled_word`.
 STYLES: Final = {
     "leader": "bold green",
     "up": "green",
@@ -53,33 +55,34 @@ _SENTENCE_END: Final = re.compile(r"\S\.$")
 _NUMBER: Final = re.compile(r"[-+]?[0-9][0-9.,]*")
 # Matches the characters that may need escaping in a JSON document: all but printable ASCII and newlines. Newlines are
 # exempt because those inside strings are already escaped, and the rest are indentation.
-_NOT_IN_JSON: Final = re.compile(r"[^\n -~]")
+_MAY_NEED_JSON_ESCAPE: Final = re.compile(r"[^\n -~]")
 
 
 class SafeTable(Table):
     """A rich table whose cells are printed literally, so that user text cannot inject markup or control characters."""
 
     def add_row(self, *cells: str | Text) -> None:  # type: ignore[override]  # no renderables, no styles of rows
-        super().add_row(*map(_safe, cells))
+        super().add_row(*map(_literal_text, cells))
 
     def width_min(self) -> int:
         """Return the smallest table width at which no number is truncated or wrapped."""
         # rich narrows all columns that may wrap to one width, so the longest number in any of them sets that width.
         wrapping = [column for column in self.columns if not column.no_wrap]
-        words = (word for column in wrapping for word in " ".join(_lines(column)).split())
-        folded = max([FOLDED_WIDTH_MIN, *map(len, filter(_NUMBER.fullmatch, words))])
+        words = (word for column in wrapping for word in " ".join(_column_lines(column)).split())
+        wrapped_width = max([FOLDED_WIDTH_MIN, *map(len, filter(_NUMBER.fullmatch, words))])
         width = len(self.columns) - 1  # The separators.
         for column in self.columns:
-            widest = max(map(cell_len, _lines(column)), default=0)
-            width += self.padding[1] + (widest if column.no_wrap else min(widest, folded))
+            widest = max(map(cell_len, _column_lines(column)), default=0)
+            width += self.padding[1] + (widest if column.no_wrap else min(widest, wrapped_width))
         return width
 
 
-def _lines(column: Column) -> list[str]:
+def _column_lines(column: Column) -> list[str]:
     return [line for cell in (column.header, *column.cells) for line in str(cell).splitlines()]
 
 
-def _safe(value: str | Text) -> Text:
+def _literal_text(value: str | Text) -> Text:
+    """Return the value as rich text with control characters escaped. Only a `Text` keeps its newlines."""
     if isinstance(value, str):
         return Text(printable(value))
     safe = printable(value.plain, kept="\n")
@@ -90,17 +93,18 @@ def console(*, is_error: bool = False, width_min: int = 0) -> Console:
     """Return a rich console for stdout or stderr. It is as wide as the terminal, but at least `width_min`."""
     stream = sys.stderr if is_error else sys.stdout
     width = None if stream.isatty() else WIDTH_WITHOUT_TERMINAL
-    made = Console(stderr=is_error, highlight=False, markup=False, emoji=False, width=width, soft_wrap=False)
-    if made.width < width_min:
-        made.width = width_min
-    return made
+    rich_console = Console(stderr=is_error, highlight=False, markup=False, emoji=False, width=width, soft_wrap=False)
+    if rich_console.width < width_min:
+        rich_console.width = width_min
+    return rich_console
 
 
 def say(message: str) -> None:
     """Print a progress message on stderr."""
-    # Break only sentences. Another line may end with a command, which must be copied in one piece.
+    # Wrap only lines that end with a full stop. Any other line may end with a command, which must be copied in one
+    # piece.
     lines = [wrapped_for(sys.stderr, line) if _SENTENCE_END.search(line) else line for line in message.split("\n")]
-    console(is_error=True).print(_safe(Text("\n".join(lines))), soft_wrap=True)
+    console(is_error=True).print(_literal_text(Text("\n".join(lines))), soft_wrap=True)
 
 
 def is_confirmed(question: str) -> bool:
@@ -123,7 +127,7 @@ def emit(value: Any, *, is_json: bool, table: Callable[[], Iterable[Table | Text
             # Exceed the terminal's width if necessary, because a truncated number would read as a different number.
             console(width_min=part.width_min()).print(part)
         else:
-            console().print(_safe(part))
+            console().print(_literal_text(part))
 
 
 def redraw(parts: Iterable[Table | Text]) -> None:
@@ -134,14 +138,16 @@ def redraw(parts: Iterable[Table | Text]) -> None:
         return
     lines = []
     for part in parts:
-        wide = console(width_min=part.width_min() if isinstance(part, SafeTable) else 0)
-        with wide.capture() as captured:
-            wide.print(_safe(part) if isinstance(part, Text) else part)
+        part_console = console(width_min=part.width_min() if isinstance(part, SafeTable) else 0)
+        with part_console.capture() as captured:
+            part_console.print(_literal_text(part) if isinstance(part, Text) else part)
         lines += captured.get().splitlines()
     # The last row stays empty, because a line break there would scroll the screen.
-    room = max(2, screen.height - 1)
-    if len(lines) > room:
-        lines[room - 1 :] = [f"… {len(lines) - room + 1} more lines: enlarge the window, or leave out --watch"]
+    lines_max = max(2, screen.height - 1)
+    if len(lines) > lines_max:
+        lines[lines_max - 1 :] = [
+            f"… {len(lines) - lines_max + 1} more lines: enlarge the window, or leave out --watch"
+        ]
     screen.clear()
     sys.stdout.write("".join(f"{line}\n" for line in lines))
     sys.stdout.flush()
@@ -150,10 +156,11 @@ def redraw(parts: Iterable[Table | Text]) -> None:
 def json_text(value: Any, *, indent: int | None = None) -> str:
     """Serialize a value as JSON, escaping characters that stdout cannot encode or that would control a terminal."""
     is_unicode = (sys.stdout.encoding or "").lower().startswith("utf")
-    return _NOT_IN_JSON.sub(_json_escape, json.dumps(value, indent=indent, ensure_ascii=not is_unicode))
+    return _MAY_NEED_JSON_ESCAPE.sub(_json_escape, json.dumps(value, indent=indent, ensure_ascii=not is_unicode))
 
 
 def _json_escape(match: re.Match[str]) -> str:
+    """Return the matched character as it is if it is safe to print, or else as a JSON escape without the quotes."""
     return match[0] if printable(match[0]) == match[0] else json.dumps(match[0])[1:-1]
 
 
@@ -184,7 +191,7 @@ def table(*columns: str, right: Iterable[str] = (), whole: Iterable[str] = (), t
     `right` names the numeric columns, which are right-aligned and never wrap. `whole` names further columns that never
     wrap. On a narrow terminal the other columns wrap, and no text is cut off.
     """
-    made = SafeTable(
+    new_table = SafeTable(
         box=box.SIMPLE_HEAD,
         title=title,
         title_justify="left",
@@ -196,19 +203,19 @@ def table(*columns: str, right: Iterable[str] = (), whole: Iterable[str] = (), t
     on_one_line = {*right, *whole}
     for column in columns:
         justify: JustifyMethod = "right" if column in numbers else "left"
-        header = _safe(Text(column))
-        made.add_column(header, justify=justify, overflow="fold", no_wrap=column in on_one_line)
-    return made
+        header = _literal_text(Text(column))
+        new_table.add_column(header, justify=justify, overflow="fold", no_wrap=column in on_one_line)
+    return new_table
 
 
 def key_value_table(pairs: Iterable[tuple[str, str | Text]]) -> SafeTable:
     """Return a two-column table that shows a name and its value on each line."""
-    made = SafeTable(box=None, show_header=False, pad_edge=False, padding=(0, 2, 0, 0))
-    made.add_column(style="bold", no_wrap=True)
-    made.add_column(overflow="fold")
+    new_table = SafeTable(box=None, show_header=False, pad_edge=False, padding=(0, 2, 0, 0))
+    new_table.add_column(style="bold", no_wrap=True)
+    new_table.add_column(overflow="fold")
     for name, value in pairs:
-        made.add_row(name, value)
-    return made
+        new_table.add_row(name, value)
+    return new_table
 
 
 def styled_word(text: str) -> Text:

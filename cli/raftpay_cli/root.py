@@ -121,29 +121,34 @@ def run(arguments: Sequence[str] | None = None) -> int:
     try:
         code = int(root.main(args=arguments, prog_name="raftpay", standalone_mode=False, obj=settings) or 0)
         sys.stdout.flush()
-        # This is no error, because a script may give the same global options to every command.
+        # An unused --address is only a warning, because a script may give the same global options to every command.
         if settings.given_addresses and not settings.are_addresses_used and not settings.logs_json:
             warn("--address had no effect: this command did not connect to those nodes.")
     except (Exception, KeyboardInterrupt, SystemExit) as error:  # noqa: BLE001 - the end of the process
         has_failed = True
-        code = _explain(error, logs_json=settings.logs_json)
+        code = _report_error(error, logs_json=settings.logs_json)
     report = _log_error if settings.logs_json else print_error
-    problem = write_error_of(sys.stdout)
+    write_error = write_error_of(sys.stdout)
+    # A command that has changed something keeps its exit code whatever failed later, or a script would run it again.
     if (done := settings.done) is not None:
-        if problem is not None:
-            report(f"{done.what} Only the output was lost: {error_text(problem)}", label="Done:")
+        if write_error is not None:
+            report(f"{done.what} Only the output was lost: {error_text(write_error)}", label="Done:")
         elif has_failed:
             report(f"{done.what} Only a later step failed", label="Done:")
         return done.code
     # A broken pipe is not an error: the reader has just stopped early, as in `raftpay history … | head`.
-    if problem is None or problem.errno == errno.EPIPE:
+    if write_error is None or write_error.errno == errno.EPIPE:
         return code
-    report(f"the output could not be written: {error_text(problem)}")
+    report(f"the output could not be written: {error_text(write_error)}")
     return code or ExitCode.NOT_WRITTEN
 
 
 def _drop_equals_signs() -> None:
-    """Remove the "=" of each `--option=value` before the cursor. bash makes it a word, and click then a value."""
+    """Before a completion in bash, remove the "=" of each `--option=value` that precedes the cursor.
+
+    bash splits `--config=x` into the three words `--config`, `=` and `x`, and click would take the `=` for the value.
+    COMP_WORDS has the words, and COMP_CWORD the index of the word at the cursor.
+    """
     cursor = int(os.environ["COMP_CWORD"])
     equals_sign = re.compile(r"(?<!\S)(--[\w-]+\s)=\s")
     words = os.environ["COMP_WORDS"]
@@ -153,7 +158,7 @@ def _drop_equals_signs() -> None:
     os.environ["COMP_CWORD"] = str(cursor - count)
 
 
-def _explain(error: BaseException, *, logs_json: bool) -> ExitCode:
+def _report_error(error: BaseException, *, logs_json: bool) -> ExitCode:
     """Print on stderr the error that ended the command, and return the matching exit code."""
     report = _log_error if logs_json else print_error
     match error:
@@ -284,22 +289,29 @@ class RootGroup(CliGroup):
         standalone_mode: bool = True,
         **extra: Any,
     ) -> Any:
+        """Send an outside caller of click's entry point through `run`, so that it gets our error handling too.
+
+        `run` then calls this method again, with `standalone_mode=False`.
+        """
         if standalone_mode:
             sys.exit(run(args))
         return super().main(args, prog_name, complete_var, standalone_mode, **extra)
 
 
-def _ledger_kind() -> str:
+def _describe_ledger_build() -> str:
+    """Say for `raftpay --version` whether the ledger runs as compiled code or in Python."""
     if native.IS_COMPILED:
         return "compiled"
-    # The compiled modules import this package of the extra.
+    # The compiled modules import crc32c, which is installed only with the extra `raftpay[server]`.
     if importlib.util.find_spec("crc32c") is None:
         return "in Python, because raftpay[server] is not installed"
     return "in Python, several times slower than compiled"
 
 
 root = click.version_option(
-    raftpay.__version__, prog_name="raftpay", message=f"%(prog)s, version %(version)s (ledger: {_ledger_kind()})"
+    raftpay.__version__,
+    prog_name="raftpay",
+    message=f"%(prog)s, version %(version)s (ledger: {_describe_ledger_build()})",
 )(
     RootGroup(
         name="raftpay",

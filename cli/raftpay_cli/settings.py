@@ -33,7 +33,7 @@ class CliSettings:
     config: Path | None = field(default_factory=lambda: path_in_variable("RAFTPAY_CONFIG"))
     # The addresses given with --address, which take precedence over those in a cluster.toml.
     given_addresses: tuple[str, ...] = ()
-    # True once the command has asked for those. If it never does, the user is told that they had no effect.
+    # True once the command has used `given_addresses`. If it never does, the user is told that they had no effect.
     are_addresses_used: bool = False
     # The path from --certificate or RAFTPAY_CERTIFICATE, or None. It overrides the certificate in the cluster file.
     given_certificate: Path | None = field(default_factory=lambda: path_in_variable("RAFTPAY_CERTIFICATE"))
@@ -42,7 +42,7 @@ class CliSettings:
     is_json: bool = False
     # True with --local: reads are answered by one node from its own copy of the ledger, which can be stale.
     is_local: bool = False
-    # True with --log-format json: the error that ends the process is then a line of that log too.
+    # True with --log-format json. An error that ends the process is then printed as a JSON log line too.
     logs_json: bool = False
     # What the command has changed so far. `mark_done` sets it.
     done: Done | None = None
@@ -71,15 +71,16 @@ class CliSettings:
     def directory(self, data: Path | None, *, is_starting: bool = False) -> Path:
         """Return the directory of a local cluster: --data, or else the folder of --config, or else ./raftpay-data.
 
-        Unless the command starts a cluster, the default can also be the current directory, if `up` has run there.
-        Raises ConfigError if only --address says which cluster is meant, and it names another one.
+        Unless the command starts a cluster (`is_starting`), the default can also be the current directory, if `up` has
+        run there. Raises ConfigError if --address is given without --data or --config, and names no node of the cluster
+        in that directory.
         """
-        directory = self._directory(data)
-        is_named = data is not None or self.config is not None
-        if not is_named and not is_starting and _is_local_cluster_here():
+        directory = self._given_or_default_directory(data)
+        is_explicit = data is not None or self.config is not None
+        if not is_explicit and not is_starting and _is_local_cluster_here():
             directory = Path()
-        if self.given_addresses and not is_named and (directory / CONFIG_NAME).exists():
-            from raftpay.config import load  # noqa: PLC0415 - as in `cluster`
+        if self.given_addresses and not is_explicit and (directory / CONFIG_NAME).exists():
+            from raftpay.config import load  # noqa: PLC0415 - keeps startup fast
 
             ports = {split_address(address)[1] for address in load(directory / CONFIG_NAME).client_addresses}
             given = map(split_address, self.use_given_addresses())
@@ -90,7 +91,7 @@ class CliSettings:
                 )
         return directory
 
-    def _directory(self, data: Path | None) -> Path:
+    def _given_or_default_directory(self, data: Path | None) -> Path:
         if data is not None:
             return data
         if self.config is None:
@@ -120,17 +121,20 @@ class CliSettings:
 
         Raises ConfigError if no cluster is given, or if a different cluster answers at those addresses.
         """
-        from raftpay.admin.discovery import reachable_addresses  # noqa: PLC0415 - as in `cluster`
+        from raftpay.admin.discovery import reachable_addresses  # noqa: PLC0415 - keeps startup fast
 
         named = self.named_addresses()
-        return self._bind(reachable_addresses(named, cluster_id=self.cluster_id(), certificate=self.certificate()))
+        return self._bind_to_cluster(
+            reachable_addresses(named, cluster_id=self.cluster_id(), certificate=self.certificate())
+        )
 
     def configured_addresses(self) -> list[str]:
         """Return the addresses of --address or of the cluster file, for a client, without asking any node."""
-        return self._bind(list(self.named_addresses().values()))
+        return self._bind_to_cluster(list(self.named_addresses().values()))
 
-    def _bind(self, addresses: list[str]) -> list[str]:
-        from raftpay.client.connections.given_ledger import BoundAddresses  # noqa: PLC0415 - as in `cluster`
+    def _bind_to_cluster(self, addresses: list[str]) -> list[str]:
+        """Make a client of these addresses accept only the cluster of the cluster file. With --address, do nothing."""
+        from raftpay.client.connections.given_ledger import BoundAddresses  # noqa: PLC0415 - keeps startup fast
 
         cluster_id = self.cluster_id()
         if cluster_id is None:
@@ -139,7 +143,7 @@ class CliSettings:
 
     def view(self, *, timeout_s: float) -> "ClusterSurvey":
         """Ask all nodes for their current status and member list. Raises ConfigError."""
-        from raftpay.admin.discovery import survey_cluster  # noqa: PLC0415 - as in `cluster`
+        from raftpay.admin.discovery import survey_cluster  # noqa: PLC0415 - keeps startup fast
 
         return survey_cluster(
             self.named_addresses(),
@@ -166,7 +170,7 @@ class CliSettings:
 
 def _is_local_cluster_here() -> bool:
     """Return whether the local cluster is that of ./cluster.toml, rather than that of ./raftpay-data."""
-    from raftpay.local.control import SOCKET_NAME  # noqa: PLC0415 - as in `CliSettings.cluster`
+    from raftpay.local.control import SOCKET_NAME  # noqa: PLC0415 - keeps startup fast
 
     if Path(DATA_DEFAULT).exists():
         # Both may exist. Choose this directory only if its cluster runs, and the other does not.

@@ -1,4 +1,7 @@
-"""The help that fits on one screen: `raftpay` alone, and `-h` on any command. `--help` is click's, and complete."""
+"""Builds the short help, which fits on one screen. `raftpay` alone prints it, and so does `-h` on any command.
+
+The complete help, `--help`, is left to click.
+"""
 
 import inspect
 from collections.abc import Mapping
@@ -6,7 +9,7 @@ from typing import Final
 
 import click
 
-# What `-h` shows for commands with many options. For the other commands it shows all but the global ones.
+# The options that `-h` shows for commands that have many. For any other command it shows all but the global options.
 COMMON_OPTIONS: Final = {
     "account create": ("--no-overdraft", "--overdraft-limit", "--reference", "--metadata"),
     "account load": ("--check", "--map", "--report"),
@@ -28,7 +31,10 @@ COMMON_OPTIONS: Final = {
 
 
 def page(context: click.Context, lists: Mapping[str, list[tuple[str, str]]], last_line: str) -> str:
-    """Return the command's usage and first paragraph, the lists under their titles, and the way to the rest."""
+    """Return a short help page: the usage, the first paragraph of the command's help, the `lists`, and `last_line`.
+
+    `lists` maps the title of each section to its rows, which are pairs of a name and its help.
+    """
     formatter = context.make_formatter()
     context.command.format_usage(context, formatter)
     formatter.write_paragraph()
@@ -48,7 +54,7 @@ def common_options(context: click.Context) -> list[tuple[str, str]]:
     common = COMMON_OPTIONS.get(context.command_path.partition(" ")[2])
     rows = []
     for option in context.command.params:
-        # Only the global options keep their values from the command.
+        # Skip arguments and global options. A global option is recognized by not passing its value to the command.
         if not isinstance(option, click.Option) or not option.expose_value:
             continue
         is_common = common is None or option.required or option.opts[0] in common
@@ -64,8 +70,8 @@ class ShortHelpCommand(click.Command):
         return [*super().get_params(ctx), _SHORT_HELP_OPTION]
 
     def short_page(self, context: click.Context) -> str:
-        rest = f"`{context.command_path} --help` has the details and all options."
-        return page(context, {"Common options": common_options(context)}, rest)
+        last_line = f"`{context.command_path} --help` has the details and all options."
+        return page(context, {"Common options": common_options(context)}, last_line)
 
 
 class NoCommandError(click.exceptions.NoArgsIsHelpError):
@@ -76,7 +82,7 @@ class NoCommandError(click.exceptions.NoArgsIsHelpError):
         return self.ctx.command.short_page(self.ctx)
 
 
-def _show(context: click.Context, _option: click.Parameter, is_given: bool) -> None:
+def _show_short_help(context: click.Context, _option: click.Parameter, is_given: bool) -> None:
     if is_given and not context.resilient_parsing:
         assert isinstance(context.command, ShortHelpCommand)
         click.echo(context.command.short_page(context))
@@ -84,5 +90,10 @@ def _show(context: click.Context, _option: click.Parameter, is_given: bool) -> N
 
 
 _SHORT_HELP_OPTION: Final = click.Option(
-    ["-h"], is_flag=True, is_eager=True, expose_value=False, callback=_show, help="Show the short help and exit."
+    ["-h"],
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_show_short_help,
+    help="Show the short help and exit.",
 )

@@ -30,8 +30,9 @@ _JOINERS: Final = frozenset("\u200c\u200d")
 class _Stream(io.FileIO):
     """A standard stream that drops what it cannot write, and stores the error in `problem` instead of raising it."""
 
-    def __init__(self, number: int) -> None:
-        super().__init__(number, "wb", closefd=False)
+    def __init__(self, descriptor: int) -> None:
+        super().__init__(descriptor, "wb", closefd=False)
+        # The last write error, or None if no output was lost.
         self.problem: OSError | None = None
 
     def write(self, data: "ReadableBuffer", /) -> int:
@@ -58,17 +59,17 @@ def secure() -> None:
     """Replace sys.stdout and sys.stderr by streams that never raise. Call this at startup, before opening any file."""
     # If descriptor 0, 1 or 2 is closed, open /dev/null in its place. Otherwise the next socket or file would get that
     # number, and our output with it. /dev/null is opened read-only, so that lost output is still noticed.
-    while (number := os.open(os.devnull, os.O_RDONLY)) <= _STDERR:
-        os.set_inheritable(number, True)  # noqa: FBT003
-    os.close(number)
+    while (descriptor := os.open(os.devnull, os.O_RDONLY)) <= _STDERR:
+        os.set_inheritable(descriptor, True)  # noqa: FBT003
+    os.close(descriptor)
     sys.stdout, sys.stderr = _open_stream(_STDOUT, sys.stdout), _open_stream(_STDERR, sys.stderr)
 
 
-def _open_stream(number: int, replaced: TextIO | None) -> io.TextIOWrapper:
+def _open_stream(descriptor: int, replaced: TextIO | None) -> io.TextIOWrapper:
     encoding = getattr(replaced, "encoding", None) or "utf-8"
-    buffer = io.BufferedWriter(_Stream(number))
-    is_prompt = number == _STDERR or os.isatty(number)
-    return io.TextIOWrapper(buffer, encoding, errors="backslashreplace", line_buffering=is_prompt)
+    buffer = io.BufferedWriter(_Stream(descriptor))
+    is_line_buffered = descriptor == _STDERR or os.isatty(descriptor)
+    return io.TextIOWrapper(buffer, encoding, errors="backslashreplace", line_buffering=is_line_buffered)
 
 
 def write_error_of(stream: TextIO) -> OSError | None:
@@ -90,7 +91,8 @@ def has_lost_reader() -> bool:
 def _is_socket_or_unnamed_pipe(file: os.stat_result) -> bool:
     if not stat.S_ISFIFO(file.st_mode):
         return stat.S_ISSOCK(file.st_mode)
-    # A named pipe, which can get a new reader, lies on a real file system. All unnamed ones share one device.
+    # A named pipe can get a new reader. To tell the two kinds apart, compare with a fresh unnamed pipe: all unnamed
+    # pipes share one device number, whereas a named pipe lies on a real file system.
     read_end, write_end = os.pipe()
     try:
         return file.st_dev == os.fstat(read_end).st_dev
@@ -123,7 +125,8 @@ def sync_stdout() -> None:
 def end_last_line(start: bytes) -> None:
     """If stdout is a file that ends in an incomplete line, repair it before appending.
 
-    A line that begins with `start` is our own cut-off output, and is removed. Any other line gets a newline.
+    A line that begins with `start` is our own cut-off output, and is removed. So is a line that was cut off within
+    `start`. Any other line gets a newline.
     """
     if _stdout_file() is None or not os.fstat(_STDOUT).st_size:
         return
@@ -133,13 +136,13 @@ def end_last_line(start: bytes) -> None:
         open(f"/dev/fd/{_STDOUT}", "rb") as file,
         mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as text,
     ):
-        whole = text.rfind(b"\n") + 1
+        last_line_offset = text.rfind(b"\n") + 1
         # Zero bytes are stripped before comparing, because a power failure can leave them at the end of a file.
-        if not start.startswith(text[whole : whole + len(start)].rstrip(b"\0")):
+        if not start.startswith(text[last_line_offset : last_line_offset + len(start)].rstrip(b"\0")):
             sys.stdout.write("\n")
-        elif whole < len(text):
-            os.ftruncate(_STDOUT, whole)
-            os.lseek(_STDOUT, whole, os.SEEK_SET)
+        elif last_line_offset < len(text):
+            os.ftruncate(_STDOUT, last_line_offset)
+            os.lseek(_STDOUT, last_line_offset, os.SEEK_SET)
 
 
 def error_text(problem: OSError) -> str:
@@ -157,4 +160,4 @@ def printable(text: str, *, kept: str = "") -> str:
 def _escaped(character: str) -> str:
     if character in _JOINERS or unicodedata.category(character) not in _ESCAPED_CATEGORIES:
         return character
-    return ascii(character)[1:-1]
+    return ascii(character)[1:-1]  # The escape sequence, without the quotes.

@@ -28,6 +28,7 @@ def period_options(function: Callable[..., int]) -> Callable[..., int]:
 
 
 def zone_option(function: Callable[..., int]) -> Callable[..., int]:
+    """Add the option --zone to a command, which receives "utc" or "ledger" as `zone`."""
     help_text = "The default time zone: UTC, or that of the ledger's days (see `period show`)."
     choice = click.Choice(["utc", "ledger"], case_sensitive=False)
     return click.option("--zone", type=choice, default="utc", show_default=True, help=help_text)(function)
@@ -51,6 +52,7 @@ def printed_notice(lock: PeriodLock, finality: Finality) -> str:
 
 
 def by_option(function: Callable[..., int]) -> Callable[..., int]:
+    """Add the option --by to a command, which receives "booking" or "value" as `by`."""
     help_text = "Go by the time of booking, or by value date. A value date is a whole day."
     choice = click.Choice(["booking", "value"])
     return click.option("--by", type=choice, default="booking", show_default=True, help=help_text)(function)
@@ -71,28 +73,31 @@ def as_usage_errors(**arguments: str) -> Iterator[None]:
 
 def parse_time_ns(text: str) -> int:
     """Parse a time into nanoseconds of ledger time. A date means the start of that day. Raises BadParameter."""
-    return in_range(_read(text, None).start)
+    return in_range(_parse_time_range(text, None).start)
 
 
 def parse_period(begin: str | None, end: str | None) -> Period:
     """Parse --from and --to. An `end` with a time of day is exclusive, and a date is inclusive. Raises BadParameter."""
     with as_usage_errors():
-        found = Period.between(begin, end)
-    if found.last < max(found.first, 1):
+        period = Period.between(begin, end)
+    # Both ends of a Period are inclusive, and are clamped to 0. So `last` is 0 if --to is at or before the start of
+    # 1970, and such a period counts as empty too.
+    if period.last < max(period.first, 1):
         raise click.BadParameter(
             f"--from {begin or '1970-01-01'} --to {end} is an empty period: --to must be later (a date includes that "
             "whole day, a time of day is exclusive)",
             param_hint="'--to'",
         )
-    return found
+    return period
 
 
 def parse_period_end(text: str, option: str) -> int:
     """Parse the exclusive end of a period into nanoseconds. A date means the end of that day. Raises BadParameter."""
-    return min(_read(text, option).end, TIME_MAX + 1)
+    return min(_parse_time_range(text, option).end, TIME_MAX + 1)
 
 
-def _read(text: str, option: str | None) -> TimeRange:
+def _parse_time_range(text: str, option: str | None) -> TimeRange:
+    """Parse a date or an instant into the span of time that it covers. Raises BadParameter, naming any `option`."""
     try:
         return parse_time(text)
     except ValueError as error:

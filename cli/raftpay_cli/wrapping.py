@@ -1,4 +1,7 @@
-"""Breaks messages between words on a terminal, which would break them anywhere. Pipes and files get whole lines."""
+"""Wraps messages between words on a terminal, which would otherwise break a long line in the middle of a word.
+
+Output to a pipe or a file is not wrapped.
+"""
 
 import os
 import re
@@ -12,15 +15,15 @@ def wrapped_for(stream: TextIO, text: str, *, indent: int = 0) -> str:
     """Return the text as it should be printed to this stream. `indent` is the column of continuation lines."""
     try:
         width = os.get_terminal_size(stream.fileno()).columns
-    except (OSError, ValueError):
+    except (OSError, ValueError):  # The stream is not a terminal.
         return text
     if not width:
         return text
-    return "\n".join(_wrapped(line, width, indent) for line in text.split("\n"))
+    return "\n".join(_wrap_line(line, width, indent) for line in text.split("\n"))
 
 
-def _wrapped(line: str, width: int, indent: int) -> str:
-    # An indented line is a command, or quotes a file.
+def _wrap_line(line: str, width: int, indent: int) -> str:
+    # Do not wrap an indented line, because it is a command to be copied, or a quotation from a file.
     if line.startswith(" "):
         return line
     rows = [""]
@@ -28,5 +31,6 @@ def _wrapped(line: str, width: int, indent: int) -> str:
         if not rows[-1] or len(rows[-1] + spaces + word) <= width:
             rows[-1] += spaces + word
         else:
+            # Indent less if the word would not fit otherwise.
             rows.append(" " * min(indent, width - len(word)) + word)
     return "\n".join(rows)
