@@ -1,4 +1,9 @@
-"""The commands `raftpay access`, which grants and revokes roles, and `raftpay audit`, which prints the audit log."""
+"""The commands `raftpay access`, which grants and revokes roles, and `raftpay audit`, which prints the audit log.
+
+In a cluster with TLS, a caller proves its name with a certificate or a token (a secret string). The access list, which
+is replicated with the ledger, has the role of each token and the names that are revoked. The audit log is stored as the
+transfers of a reserved account, AUDIT_ACCOUNT.
+"""
 
 import contextlib
 import io
@@ -32,7 +37,7 @@ from raftpay_cli.settings import CliSettings
 from raftpay_cli.streams import error_text, write_error_of
 from raftpay_cli.times import in_zone, parse_period, parse_time_ns, period_options
 
-_UNITS_S: Final = {"s": 1, "h": 3600, "d": 86_400}
+_SECONDS_PER_UNIT: Final = {"s": 1, "h": 3600, "d": 86_400}
 _NODE_TIMEOUT_S: Final = 2.0
 
 
@@ -73,10 +78,11 @@ def _with_uses_on_all_nodes(client: Client, entries: list[AccessInfo]) -> list[A
 
 
 def _parse_expiry(_context: click.Context, _parameter: click.Parameter, text: str | None) -> datetime | None:
+    """Parse --expires, which is a duration from now such as "90d", or a time. None means that access never ends."""
     if text is None:
         return None
     if match := re.fullmatch(r"([1-9][0-9]{0,4})([shd])", text):
-        return datetime.now(UTC) + timedelta(seconds=int(match[1]) * _UNITS_S[match[2]])
+        return datetime.now(UTC) + timedelta(seconds=int(match[1]) * _SECONDS_PER_UNIT[match[2]])
     try:
         return datetime.fromtimestamp(parse_time_ns(text) // 10**9, UTC)
     except click.BadParameter as error:
@@ -155,6 +161,7 @@ def add(
                 expires=expires,
             )
     except (ConfigError, NotCommitted, Rejected):
+        # The grant has certainly not happened, so the token is worthless.
         if output is not None:
             output.unlink()
         raise
@@ -181,6 +188,7 @@ def add(
 def _check_grant(
     name: str, role: str, accounts: str | None, without: tuple[Right, ...], extra: tuple[ExtraRight, ...]
 ) -> None:
+    """Raise ConfigError or UsageError if the name is invalid, or if the options of `access add` do not go together."""
     if complaint := name_complaint(name):
         raise ConfigError(f"the name: {complaint}")
     if accounts is not None and not is_id(accounts):
@@ -202,7 +210,7 @@ def _probe_stdout() -> OSError | None:
     """Return the error that writing to stdout would raise, or None, without printing anything."""
     try:
         os.write(sys.stdout.fileno(), b"")
-    except io.UnsupportedOperation:
+    except io.UnsupportedOperation:  # stdout has no file descriptor.
         return None
     except OSError as error:
         return error
@@ -234,6 +242,7 @@ def remove(settings: CliSettings, name: str) -> int:
     certificate = settings.certificate()
     files = set() if certificate is None else {path.name for path in certificate.parent.glob("*.crt")}
     with open_client(settings) as client:
+        # A revoked name stays in the access list, but without a role.
         has_token = any(entry.name == name and entry.role for entry in client.list_access())
         is_known = has_token or f"client-{name}.crt" in files
         if not is_known:
@@ -271,26 +280,33 @@ def _access_table(entries: list[AccessInfo]) -> Table:
         rights = ", with ".join((role, *entry.extra))
         accounts = f"{entry.accounts}…" if entry.accounts else ""
         shown.add_row(
-            entry.name, rights, accounts, _minute(entry.created_at), _minute(entry.last_used_at), _expiry(entry)
+            entry.name,
+            rights,
+            accounts,
+            _format_minute(entry.created_at),
+            _format_minute(entry.last_used_at),
+            _format_expiry(entry),
         )
     return shown
 
 
-def _expiry(entry: AccessInfo) -> str:
+def _format_expiry(entry: AccessInfo) -> str:
     if entry.is_expired:
-        return f"expired {_minute(entry.expires_at)}"
+        return f"expired {_format_minute(entry.expires_at)}"
     if entry.expires_at is not None:
-        return _minute(entry.expires_at)
+        return _format_minute(entry.expires_at)
     return "never" if entry.role else ""
 
 
-def _minute(time_ns: int | None) -> str:
+def _format_minute(time_ns: int | None) -> str:
+    """Format a time without its seconds, such as "2026-11-23 20:41". None gives ""."""
     return "" if time_ns is None else format_time_s(time_ns).rpartition(":")[0]
 
 
 class AuditRow(msgspec.Struct, frozen=True):
     # When the event happened, in nanoseconds of ledger time.
     timestamp: int
+    # The name of the caller, and a description of what the caller did.
     by: str
     act: str
 
@@ -308,13 +324,13 @@ def audit(settings: CliSettings, begin: str | None, end: str | None, limit: int,
     time_range = parse_period(*in_zone(settings, zone, begin, end))
     with open_client(settings) as client:
 
-        def within(query: AccountQuery) -> Iterator[AuditRow]:
+        def rows_in_period(query: AccountQuery) -> Iterator[AuditRow]:
             entries = map(_audit_row, client.iter_account_transfers(query))
             # Filter by time here, not in the query. The query goes by the time at which an event entered the ledger,
             # but an event replayed by `raftpay reconcile --apply` happened earlier than that.
             return (entry for entry in entries if time_range.first <= entry.timestamp <= time_range.last)
 
-        entries, has_more = fetch_up_to(within, AccountQuery(AUDIT_ACCOUNT, newest_first=True), limit)
+        entries, has_more = fetch_up_to(rows_in_period, AccountQuery(AUDIT_ACCOUNT, newest_first=True), limit)
     value = {"acts": msgspec.to_builtins(entries), "has_more": has_more}
     emit(value, is_json=settings.is_json, table=lambda: [_audit_table(entries)])
     if has_more:

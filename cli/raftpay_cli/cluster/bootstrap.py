@@ -1,4 +1,8 @@
-"""The command `raftpay found`, which bootstraps a new cluster with an empty ledger."""
+"""The command `raftpay found`, which bootstraps a new cluster with an empty ledger.
+
+The name is the verb "to found". After the bootstrap, the command grants the tokens that `raftpay init` has prepared. It
+warns if the backup target already has a ledger of this cluster, because the operator may then need a restore instead.
+"""
 
 import os
 import threading
@@ -7,7 +11,7 @@ from typing import Final
 import click
 import msgspec
 
-from raftpay.admin.bootstrap import bootstrap_cluster as found_cluster
+from raftpay.admin.bootstrap import bootstrap_cluster
 from raftpay.admin.first_tokens import grant_first_tokens, read_first_tokens
 from raftpay.admin.probe import TIMEOUT_S
 from raftpay.client import Client
@@ -19,7 +23,9 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, say
 from raftpay_cli.settings import CliSettings
 
+# How long to wait for the backup target before skipping the check for earlier ledgers.
 _TARGET_WAIT_S: Final = 10.0
+# Prefixes of the environment variables from which the S3 client can get credentials.
 _S3_CREDENTIALS: Final = ("AWS_ACCESS_KEY_ID", "AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_CREDENTIALS_")
 
 
@@ -38,15 +44,15 @@ def found(settings: CliSettings) -> int:
     """
     config = settings.cluster()
     tokens = read_first_tokens(config)
-    through = settings.use_given_addresses()
-    certificate = (settings.given_certificate if through else None) or config.certificate
-    result = found_cluster(config, deadline_s=settings.deadline_s, through=through, certificate=certificate)
+    given_addresses = settings.use_given_addresses()
+    certificate = (settings.given_certificate if given_addresses else None) or config.certificate
+    result = bootstrap_cluster(config, deadline_s=settings.deadline_s, through=given_addresses, certificate=certificate)
     if result.is_new and config.backup is not None:
         _warn_of_earlier_ledgers(settings, config.backup)
     if tokens:
         try:
             addresses = BoundAddresses(
-                [*through, *config.client_addresses], cluster_id=config.cluster_id, path=config.path
+                [*given_addresses, *config.client_addresses], cluster_id=config.cluster_id, path=config.path
             )
             with Client(addresses, certificate=certificate, deadline_s=settings.deadline_s) as client:
                 grant_first_tokens(config, tokens, client)
@@ -64,20 +70,24 @@ def found(settings: CliSettings) -> int:
 
 
 def _warn_of_earlier_ledgers(settings: CliSettings, backup: BackupConfig) -> None:
-    """Look into the backup target. This machine need not have access to it, so that neither fails nor hangs."""
-    problem = "it does not answer"
-    warnings: list[str] | None = None
+    """Warn if the backup target has an earlier ledger of this cluster.
 
-    def look() -> None:
+    This machine may have no access to the target, and that must not make the command fail or hang. So the check runs in
+    a daemon thread, which is abandoned after _TARGET_WAIT_S.
+    """
+    problem = "it does not answer"
+    warnings: list[str] | None = None  # This stays None if the check fails or times out.
+
+    def check_target() -> None:
         nonlocal problem, warnings
         try:
             warnings = _earlier_ledgers(settings, backup)
         except (RaftpayError, ImportError) as error:
             problem = str(error)
 
-    looking = threading.Thread(target=look, daemon=True)
-    looking.start()
-    looking.join(_TARGET_WAIT_S)
+    thread = threading.Thread(target=check_target, daemon=True)
+    thread.start()
+    thread.join(_TARGET_WAIT_S)
     if warnings is None:
         say(
             f"The backup target was not checked for an earlier ledger ({problem}). If this cluster has run before, see "
@@ -92,6 +102,7 @@ def _warn_of_earlier_ledgers(settings: CliSettings, backup: BackupConfig) -> Non
 
 
 def _earlier_ledgers(settings: CliSettings, backup: BackupConfig) -> list[str]:
+    """Return a warning for each ledger in the backup target that has this cluster's id, but another bootstrap id."""
     from raftpay.backup.repository import open_backups  # noqa: PLC0415 - needs the server's packages
     from raftpay_cli.recovery.backup import other_ledgers  # noqa: PLC0415
 

@@ -1,6 +1,9 @@
 """The command `raftpay check`, which verifies that every node's ledger balances and that all nodes agree.
 
 With --deep it also verifies the history on disk. The checks are in raftpay.admin; this module prints their results.
+
+There are two results. A `ClusterCheck` has what the running nodes report, and is None with --data, which asks no node.
+A `DeepCheck` has what was read from the data directories, with one "archive" for each, and is None without --deep.
 """
 
 from collections.abc import Iterator
@@ -31,13 +34,13 @@ if TYPE_CHECKING:
 DIGEST_SHOWN: Final = 16
 
 
-def _history_json(checked: "DeepCheck") -> dict[str, Any]:
+def _history_json(deep_result: "DeepCheck") -> dict[str, Any]:
     return {
-        "is_good": checked.is_good,
-        "differences": checked.differences,
-        "elsewhere": checked.elsewhere,
-        "uncompared": checked.uncompared,
-        "common_index": checked.common.index,
+        "is_good": deep_result.is_good,
+        "differences": deep_result.differences,
+        "elsewhere": deep_result.elsewhere,
+        "uncompared": deep_result.uncompared,
+        "common_index": deep_result.common.index,
         "nodes": [
             {
                 "name": archive.node,
@@ -45,10 +48,10 @@ def _history_json(checked: "DeepCheck") -> dict[str, Any]:
                 "segments": len(archive.findings),
                 "rows": archive.rows,
                 "digest": archive.findings[-1].manifest.digest.hex() if archive.findings else None,
-                "replay": _replay_json(archive.replay, checked.common.index),
+                "replay": _replay_json(archive.replay, deep_result.common.index),
                 "problems": archive.problems,
             }
-            for archive in checked.archives
+            for archive in deep_result.archives
         ],
     }
 
@@ -65,22 +68,22 @@ def _replay_json(replay: "ReplayResult | None", common_index: int) -> dict[str, 
     }
 
 
-def _history_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
+def _history_tables(deep_result: "DeepCheck") -> Iterator[Table | Text | str]:
     yield ""
-    if not checked.archives:
+    if not deep_result.archives:
         yield Text("No history was checked: no node has its data on this machine. Run this on a node's host.", "yellow")
         return
     yield "History, every row read"
-    yield _archive_table(checked)
+    yield _archive_table(deep_result)
     yield ""
-    yield from _replay_tables(checked)
-    yield from _history_problems(checked)
-    yield from _history_verdict(checked)
+    yield from _replay_tables(deep_result)
+    yield from _history_problems(deep_result)
+    yield from _history_verdict(deep_result)
 
 
-def _archive_table(checked: "DeepCheck") -> Table:
+def _archive_table(deep_result: "DeepCheck") -> Table:
     shown = table("node", "segments", "rows", "digest", "", right=["segments", "rows"])
-    for archive in checked.archives:
+    for archive in deep_result.archives:
         digest = archive.findings[-1].manifest.digest.hex()[:DIGEST_SHOWN] if archive.findings else "-"
         if archive.is_partial:
             verdict = styled_word("incomplete")
@@ -90,33 +93,33 @@ def _archive_table(checked: "DeepCheck") -> Table:
     return shown
 
 
-def _history_problems(checked: "DeepCheck") -> Iterator[Text]:
+def _history_problems(deep_result: "DeepCheck") -> Iterator[Text]:
     """List what is wrong, and then what could not be checked."""
-    for difference in checked.differences:
+    for difference in deep_result.differences:
         yield Text(difference, style="bold red")
-    for archive in checked.archives:
+    for archive in deep_result.archives:
         for problem in archive.problems:
             yield Text(f"{archive.node}: {problem}", style="bold red")
-    if checked.elsewhere:
-        names = ", ".join(checked.elsewhere)
+    if deep_result.elsewhere:
+        names = ", ".join(deep_result.elsewhere)
         yield Text(f"Not read, because their directories are not on this machine: {names}.", style="yellow")
-    for archive in checked.archives:
+    for archive in deep_result.archives:
         if archive.is_empty:
             yield Text(f"{archive.node} has no ledger, so nothing was checked there.", style="yellow")
-    if checked.uncompared:
-        names = ", ".join(checked.uncompared)
+    if deep_result.uncompared:
+        names = ", ".join(deep_result.uncompared)
         yield Text(
             f"Compared with no other ledger, because no other can be rebuilt at the same entry: {names}.", "yellow"
         )
 
 
-def _history_verdict(checked: "DeepCheck") -> Iterator[Text]:
-    is_damaged = any(archive.problems and not archive.is_partial for archive in checked.archives)
-    if checked.forks:
+def _history_verdict(deep_result: "DeepCheck") -> Iterator[Text]:
+    is_damaged = any(archive.problems and not archive.is_partial for archive in deep_result.archives)
+    if deep_result.forks:
         yield Text('Keep all these directories as they are, and see "The log has forked" in the runbook.', "bold red")
-    elif checked.is_good:
+    elif deep_result.is_good:
         yield Text("Sealed history is intact, and its balances follow from its rows.", style="green")
-    elif checked.differences or is_damaged:
+    elif deep_result.differences or is_damaged:
         yield Text(
             "The history has changed: a disk has damaged it, or somebody has altered it. Keep the data directories as "
             "they are until you know which. A running node repairs damage on its disk when it scrubs. Unless "
@@ -126,8 +129,9 @@ def _history_verdict(checked: "DeepCheck") -> Iterator[Text]:
         )
 
 
-def _replay_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
-    replays = [(archive.node, archive.replay) for archive in checked.archives if archive.replay is not None]
+def _replay_tables(deep_result: "DeepCheck") -> Iterator[Table | Text | str]:
+    """Show, for each directory, the log entries that were replayed and where the rebuilt ledger was compared."""
+    replays = [(archive.node, archive.replay) for archive in deep_result.archives if archive.replay is not None]
     if not replays:
         return
     yield "Ledger rebuilt from snapshot and journal"
@@ -135,7 +139,7 @@ def _replay_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
     shown = table("node", *numbers, "", right=numbers)
     for node, replay in replays:
         cells = (replay.snapshot_index + 1, replay.last_index, replay.committed_index, replay.compared)
-        index = checked.compared_at(node)
+        index = deep_result.compared_at(node)
         verdict = "not compared" if index is None else "ok"
         compared_at = "-" if index is None else f"{index:,}"
         shown.add_row(
@@ -177,92 +181,99 @@ def check(settings: CliSettings, deep: bool, data: tuple[Path, ...]) -> int:
     """
     if data and not deep:
         raise click.UsageError("--data goes with --deep: it names the directories to read")
-    outcome = None
+    cluster_check = None
     directories = {str(path): path for path in data}
     if not data:
         view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
-        outcome = check_ledgers(
+        cluster_check = check_ledgers(
             view.member_addresses,
             deadline_s=settings.deadline_s,
             certificate=settings.certificate(),
             foreign=[node.name for node in view.nodes if node.is_foreign],
         )
-        use_units(partial(_units, settings, outcome))
+        use_units(partial(_fetch_units, settings, cluster_check))
         directories = view.data_directories(settings.data_directories()) if deep else {}
-    history = _check_history(directories, outcome) if deep else None
-    code = _exit_code(outcome, history)
-    emit(_result_json(outcome, history, code), is_json=settings.is_json, table=lambda: _all_tables(outcome, history))
+    deep_result = _check_history(directories, cluster_check) if deep else None
+    code = _exit_code(cluster_check, deep_result)
+    emit(
+        _result_json(cluster_check, deep_result, code),
+        is_json=settings.is_json,
+        table=lambda: _all_tables(cluster_check, deep_result),
+    )
     return code
 
 
-def _result_json(outcome: ClusterCheck | None, history: "DeepCheck | None", code: ExitCode) -> dict[str, Any]:
+def _result_json(cluster_check: ClusterCheck | None, deep_result: "DeepCheck | None", code: ExitCode) -> dict[str, Any]:
+    """Return both results as one JSON object. Its `is_complete` is false if any node or directory was left out."""
     value = {}
     is_complete = code is not ExitCode.NOT_COMMITTED
-    if outcome is not None:
-        value = _check_json(outcome)
-        if outcome.unreachable:
+    if cluster_check is not None:
+        value = _cluster_json(cluster_check)
+        if cluster_check.unreachable:
             is_complete = False
-    if history is not None:
-        value["history"] = _history_json(history)
-        if history.elsewhere or history.uncompared:
+    if deep_result is not None:
+        value["history"] = _history_json(deep_result)
+        if deep_result.elsewhere or deep_result.uncompared:
             is_complete = False
     return value | {"is_good": code is ExitCode.OK, "is_complete": is_complete}
 
 
-def _exit_code(outcome: ClusterCheck | None, history: "DeepCheck | None") -> ExitCode:
-    if outcome is not None and not outcome.is_good:
+def _exit_code(cluster_check: ClusterCheck | None, deep_result: "DeepCheck | None") -> ExitCode:
+    """Return REFUSED if a check found a problem, NOT_COMMITTED if too little could be checked, and otherwise OK."""
+    if cluster_check is not None and not cluster_check.is_good:
         return ExitCode.REFUSED
-    if history is not None and history.archives and not history.is_good:
+    if deep_result is not None and deep_result.archives and not deep_result.is_good:
         return ExitCode.REFUSED
     # If only one of several nodes answered, its ledger could not be compared with any other.
-    if outcome is not None and len(outcome.nodes) > 1 and len(outcome.digests) == 1:
+    if cluster_check is not None and len(cluster_check.nodes) > 1 and len(cluster_check.digests) == 1:
         return ExitCode.NOT_COMMITTED
-    if history is None:
+    if deep_result is None:
         return ExitCode.OK
-    is_unread = not history.archives or any(archive.is_empty for archive in history.archives)
+    is_unread = not deep_result.archives or any(archive.is_empty for archive in deep_result.archives)
     return ExitCode.NOT_COMMITTED if is_unread else ExitCode.OK
 
 
-def _units(settings: CliSettings, outcome: ClusterCheck) -> dict[str, int]:
+def _fetch_units(settings: CliSettings, cluster_check: ClusterCheck) -> dict[str, int]:
     """Fetch the number of decimals of each custom currency. The read is local, so that it works without a leader."""
-    addresses = [node.address for node in outcome.nodes if node.problem is None]
+    addresses = [node.address for node in cluster_check.nodes if node.problem is None]
     with Client(addresses, certificate=settings.certificate(), read="local") as client:
         return client.units()
 
 
-def _check_history(directories: dict[str, Path], outcome: ClusterCheck | None) -> "DeepCheck":
+def _check_history(directories: dict[str, Path], cluster_check: ClusterCheck | None) -> "DeepCheck":
+    """Run the deep check on the data directories, and compare them with the running nodes if those were asked."""
     # Import late, because only --deep needs the server's packages, which take half a second to load.
     from raftpay.admin import deep_check  # noqa: PLC0415
     from raftpay.storage.directory import read_identity  # noqa: PLC0415
 
-    if outcome is None:
+    if cluster_check is None:
         for path in directories.values():
             # Raise now if a path is no data directory at all. Ignore damage here, because the check below reports it.
             with suppress(CorruptionError, FormatVersionError):
                 read_identity(path)
-    running = None if outcome is None else deep_check.StateDigests(outcome.index, outcome.digests)
+    running = None if cluster_check is None else deep_check.StateDigests(cluster_check.index, cluster_check.digests)
     return deep_check.check_deeply(directories, told=say, running=running)
 
 
-def _all_tables(outcome: ClusterCheck | None, history: "DeepCheck | None") -> Iterator[Table | Text | str]:
-    if outcome is not None:
-        yield from _tables(outcome)
-    if history is not None:
-        yield from _history_tables(history)
+def _all_tables(cluster_check: ClusterCheck | None, deep_result: "DeepCheck | None") -> Iterator[Table | Text | str]:
+    if cluster_check is not None:
+        yield from _cluster_tables(cluster_check)
+    if deep_result is not None:
+        yield from _history_tables(deep_result)
 
 
-def _check_json(outcome: ClusterCheck) -> dict[str, Any]:
+def _cluster_json(cluster_check: ClusterCheck) -> dict[str, Any]:
     return {
-        "is_good": outcome.is_good,
-        "is_balanced": outcome.is_balanced,
-        "has_equal_digests": outcome.has_equal_digests,
-        "index": outcome.index,
-        "unreachable": outcome.unreachable,
-        "nodes": [_node_json(node, outcome) for node in outcome.nodes],
+        "is_good": cluster_check.is_good,
+        "is_balanced": cluster_check.is_balanced,
+        "has_equal_digests": cluster_check.has_equal_digests,
+        "index": cluster_check.index,
+        "unreachable": cluster_check.unreachable,
+        "nodes": [_node_json(node, cluster_check) for node in cluster_check.nodes],
     }
 
 
-def _node_json(node: NodeCheck, outcome: ClusterCheck) -> dict[str, Any]:
+def _node_json(node: NodeCheck, cluster_check: ClusterCheck) -> dict[str, Any]:
     if node.problem is not None:
         return {"name": node.name, "address": node.address, "is_up": False, "problem": node.problem}
     assert node.totals is not None
@@ -271,30 +282,30 @@ def _node_json(node: NodeCheck, outcome: ClusterCheck) -> dict[str, Any]:
         "name": node.name,
         "address": node.address,
         "is_up": True,
-        "digest": outcome.digests[node.name],
+        "digest": cluster_check.digests[node.name],
         "totals_index": node.totals.index,
         "totals": totals,
         "notes": node.notes,
     }
 
 
-def _tables(outcome: ClusterCheck) -> Iterator[Table | Text | str]:
-    for node in outcome.nodes:
+def _cluster_tables(cluster_check: ClusterCheck) -> Iterator[Table | Text | str]:
+    for node in cluster_check.nodes:
         yield from (Text(note, style="yellow") for note in node.notes)
     yield "Trial balance, as each node sums its own accounts"
-    has_accounts = any(node.totals and node.totals.totals for node in outcome.nodes)
-    yield _totals_table(outcome) if has_accounts else "no accounts yet"
+    has_accounts = any(node.totals and node.totals.totals for node in cluster_check.nodes)
+    yield _totals_table(cluster_check) if has_accounts else "no accounts yet"
     yield ""
-    yield f"State at applied index {outcome.index:,}"
-    yield _digest_table(outcome)
+    yield f"State at applied index {cluster_check.index:,}"
+    yield _digest_table(cluster_check)
     yield ""
-    yield from _verdict(outcome)
+    yield from _cluster_verdict(cluster_check)
 
 
-def _totals_table(outcome: ClusterCheck) -> Table:
+def _totals_table(cluster_check: ClusterCheck) -> Table:
     numbers = ["accounts", "debits\nposted", "credits\nposted", "debits\npending", "credits\npending"]
     shown = table("node", "currency", *numbers, "", right=numbers, whole=["node", "currency", ""])
-    for node in outcome.nodes:
+    for node in cluster_check.nodes:
         if node.problem is not None or node.totals is None:
             continue
         for line in node.totals.totals:
@@ -305,32 +316,32 @@ def _totals_table(outcome: ClusterCheck) -> Table:
     return shown
 
 
-def _digest_table(outcome: ClusterCheck) -> Table:
+def _digest_table(cluster_check: ClusterCheck) -> Table:
     shown = table("node", "digest", "")
     # Mark the most common digest as "ok". A tie is broken arbitrarily, as nothing shows which node is right.
-    usual = max(outcome.digests.values(), key=list(outcome.digests.values()).count)
-    for node in outcome.nodes:
+    most_common = max(cluster_check.digests.values(), key=list(cluster_check.digests.values()).count)
+    for node in cluster_check.nodes:
         if node.problem is not None:
             shown.add_row(node.name, Text(node.problem, style="dim"), styled_word("down"))
             continue
-        digest = outcome.digests[node.name]
-        shown.add_row(node.name, digest[:DIGEST_SHOWN], styled_word("ok" if digest == usual else "differs"))
+        digest = cluster_check.digests[node.name]
+        shown.add_row(node.name, digest[:DIGEST_SHOWN], styled_word("ok" if digest == most_common else "differs"))
     return shown
 
 
-def _verdict(outcome: ClusterCheck) -> Iterator[Text]:
-    if not outcome.is_balanced:
+def _cluster_verdict(cluster_check: ClusterCheck) -> Iterator[Text]:
+    if not cluster_check.is_balanced:
         yield Text(
             "The ledger does not balance: stop payments, and keep the data directories as they are.", style="bold red"
         )
-    if not outcome.has_equal_digests:
+    if not cluster_check.has_equal_digests:
         yield Text(
             "The nodes' ledgers differ: stop payments, and keep the data directories as they are.", style="bold red"
         )
-    if outcome.unreachable:
-        yield Text(f"Not checked (no answer): {', '.join(outcome.unreachable)}.", style="yellow")
-    if outcome.is_good:
-        count = len(outcome.digests)
+    if cluster_check.unreachable:
+        yield Text(f"Not checked (no answer): {', '.join(cluster_check.unreachable)}.", style="yellow")
+    if cluster_check.is_good:
+        count = len(cluster_check.digests)
         if count == 1:
             yield Text("Ledger balanced; one node answered, so there was nothing to compare it with.", style="yellow")
         else:

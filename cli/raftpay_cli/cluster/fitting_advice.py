@@ -1,4 +1,9 @@
-"""Narrows the advice of `raftpay status` and `raftpay doctor` to the commands that fit how the cluster is run."""
+"""Narrows the advice of `raftpay status` and `raftpay doctor` to the commands that fit how the cluster is run.
+
+The advice of a finding is general: it covers both a deployment and a local cluster, whose nodes are run by the
+supervisor process of `raftpay up`. For a deployment, this module removes the sentences about `raftpay up`. For a local
+cluster, it asks the supervisor which nodes are not running, and advises, for example, `raftpay local start n2`.
+"""
 
 import re
 import shlex
@@ -20,7 +25,7 @@ _SUPERVISOR_TIMEOUT_S: Final = 1.0
 
 
 def with_fitting_advice(settings: CliSettings, findings: list[Finding]) -> list[Finding]:
-    """Return the findings with narrowed advice. With --address, it is unknown how the cluster is run."""
+    """Return the findings with narrowed advice, or unchanged with --address, which hides how the cluster is run."""
     if settings.given_addresses or not findings:
         return findings
     path = settings.config_path()
@@ -28,16 +33,16 @@ def with_fitting_advice(settings: CliSettings, findings: list[Finding]) -> list[
     if not is_made_by_up:
         return _without_local_advice(findings)
     is_default = settings.config is None and path.parent.name == DATA_DEFAULT
-    option = "" if is_default else f" --config {shlex.quote(str(path))}"
+    config_option = "" if is_default else f" --config {shlex.quote(str(path))}"
     try:
         nodes = send(path.parent, ControlRequest("list"), timeout_s=_SUPERVISOR_TIMEOUT_S).nodes
     except LocalClusterError:
-        return _without_supervisor(settings, findings, option)
+        return _without_supervisor(settings, findings, config_option)
     commands = {}
     for node in nodes:
         if node.state != "running":
             verb = "resume" if node.state == "paused" else "start"
-            commands[node.name] = f"`raftpay local {verb} {node.name}{option}`"
+            commands[node.name] = f"`raftpay local {verb} {node.name}{config_option}`"
     return [replace(finding, advice=_local_advice(finding, commands)) for finding in findings]
 
 
@@ -45,13 +50,13 @@ def _without_local_advice(findings: list[Finding]) -> list[Finding]:
     return [replace(finding, advice=_UNDER_UP.sub("", finding.advice)) for finding in findings]
 
 
-def _without_supervisor(settings: CliSettings, findings: list[Finding], option: str) -> list[Finding]:
+def _without_supervisor(settings: CliSettings, findings: list[Finding], config_option: str) -> list[Finding]:
     """Fit the advice to a cluster that `raftpay up` made, but does not run now."""
     down = {finding.node for finding in findings if finding.condition == "node_down"}
     if not down.issuperset(settings.named_addresses()):
         # A node answers although no supervisor runs, so somebody now runs this cluster by hand.
         return _without_local_advice(findings)
-    advice = f"This local cluster is stopped. Start it with `raftpay up{option}`."
+    advice = f"This local cluster is stopped. Start it with `raftpay up{config_option}`."
     return [replace(finding, advice=advice) for finding in findings]
 
 
@@ -61,5 +66,6 @@ def _local_advice(finding: Finding, commands: dict[str, str]) -> str:
         return f"Bring it back with {commands[finding.node]}."
     if not commands:
         return finding.advice
+    # Drop the advice for a first start, and put the exact commands in place of the general advice to start the nodes.
     bring_back = f"Start the missing nodes: {', '.join(commands.values())}."
     return finding.advice.replace(FIRST_START, "").replace(START_NODES, bring_back)

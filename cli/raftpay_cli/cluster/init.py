@@ -1,4 +1,9 @@
-"""The command `raftpay init`, which creates the files of a deployment on several machines."""
+"""The command `raftpay init`, which creates the files of a deployment on several machines.
+
+The files go into one new folder, which the source calls the *site*. It has cluster.toml, the certificates and keys, and
+a subfolder to copy to each host. With --compose or --kubernetes it also has the files to run those in containers.
+raftpay.admin writes the files; this module checks the options, and prints what the operator does next.
+"""
 
 import os
 import shlex
@@ -43,6 +48,8 @@ _FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
 
 @dataclass(frozen=True, slots=True)
 class InitOptions(KubernetesOptions):
+    """The options of `raftpay init` for a new deployment. The click options below describe each field."""
+
     cluster_id: str | None
     standby_of: Path | None
     identity: Path | None
@@ -146,173 +153,182 @@ def init(
     return _make_new_site(settings, InitOptions(**options))
 
 
-def _make_new_site(settings: CliSettings, given: InitOptions) -> int:
-    _check_backup_options(given)
-    primary = None if given.standby_of is None else load(given.standby_of)
-    cluster_id = _cluster_id(given, primary)
-    pods = _kubernetes_site(given, cluster_id) if given.kubernetes else None
-    hosts = named_hosts({"--node": given.nodes, "--spare": given.spares}, pods)
-    site = _site_options(given, hosts, primary)
-    if pods is not None:
-        site = _behind_service(site, pods, hosts)
-    variables = site.backup_env or EnvFile()
-    directory = _site_folder(given, cluster_id)
-    made = _make_cluster(directory, cluster_id, hosts, given, primary)
+def _make_new_site(settings: CliSettings, options: InitOptions) -> int:
+    """Check the options, write the deployment's folder, and print the next steps. A failure removes the folder."""
+    _check_backup_options(options)
+    primary = None if options.standby_of is None else load(options.standby_of)
+    cluster_id = _cluster_id(options, primary)
+    kubernetes = _kubernetes_site(options, cluster_id) if options.kubernetes else None
+    hosts = named_hosts({"--node": options.nodes, "--spare": options.spares}, kubernetes)
+    site = _site_options(options, hosts, primary)
+    if kubernetes is not None:
+        site = _behind_service(site, kubernetes, hosts)
+    backup_env = site.backup_env or EnvFile()
+    directory = _site_folder(options, cluster_id)
+    host_folders = _make_cluster(directory, cluster_id, hosts, options, primary)
     with removed_on_failure(directory):
         config = load(directory / "cluster.toml")
         gateways, relays = make_site(config, site)
         for relay in relays:
             _check_relay(directory / relay.name / "relay/relay.toml")
-        if given.compose:
+        if options.compose:
             write_compose(config, gateways, relays)
-        if pods is not None:
-            write_kustomization(config, pods, given.image or "", variables.values)
-    made |= {host.name: directory / host.name for host in (*gateways, *relays)}
+        if kubernetes is not None:
+            write_kustomization(config, kubernetes, options.image or "", backup_env.values)
+    host_folders |= {host.name: directory / host.name for host in (*gateways, *relays)}
     settings.mark_done(f"made {directory}.")
     emit(
-        {"folder": str(directory), "hosts": {name: str(path) for name, path in made.items()}},
+        {"folder": str(directory), "hosts": {name: str(path) for name, path in host_folders.items()}},
         is_json=settings.is_json,
-        table=lambda: [Text(f"made {directory}, with a folder for each host: {', '.join(made)}")],
+        table=lambda: [Text(f"made {directory}, with a folder for each host: {', '.join(host_folders)}")],
     )
-    if pods is not None:
-        urls = [f"https://{pods.gateway_host}"]
-        _say_kubernetes_steps(directory, pods.namespace)
-    elif given.compose:
+    if kubernetes is not None:
+        urls = [f"https://{kubernetes.gateway_host}"]
+        _say_kubernetes_steps(directory, kubernetes.namespace)
+    elif options.compose:
         urls = gateway_urls(config, gateways, relays)
         _say_compose_steps(directory, config, urls)
     else:
         urls = [gateway.url for gateway in gateways]
         _say_host_steps(directory, config, primary, hosts)
-    _say_what_to_hand_out(directory, given, urls)
+    _say_what_to_hand_out(directory, options, urls)
     warn_of_zones(config)
-    for warning in variables.warnings:
+    for warning in backup_env.warnings:
         warn(warning)
     return ExitCode.OK
 
 
-def _site_folder(given: InitOptions, cluster_id: str) -> Path:
-    if given.folder is not None:
-        return given.folder
-    is_standby = given.standby_of is not None
+def _site_folder(options: InitOptions, cluster_id: str) -> Path:
+    if options.folder is not None:
+        return options.folder
+    is_standby = options.standby_of is not None
     return Path(f"{cluster_id}-standby" if is_standby else cluster_id)
 
 
 def _make_cluster(
-    directory: Path, cluster_id: str, hosts: dict[str, str], given: InitOptions, primary: ClusterConfig | None
+    directory: Path, cluster_id: str, hosts: dict[str, str], options: InitOptions, primary: ClusterConfig | None
 ) -> dict[str, Path]:
+    """Write the cluster file, the certificates and the nodes' folders. Return each node's folder by its name."""
     return make_cluster(
         directory,
         cluster_id,
         hosts,
-        peer_port=given.peer_port,
-        client_port=given.client_port,
-        metrics_port=given.metrics_port,
-        spares=list(hosts)[len(given.nodes) :],
-        zones=given.zones,
-        leader_zone=given.leader_zone,
-        standby_of=None if primary is None else read_primary_settings(primary, given.identity),
-        backup=given.backup,
-        lease_s=given.lease_s,
-        is_synchronous=given.synchronous,
+        peer_port=options.peer_port,
+        client_port=options.client_port,
+        metrics_port=options.metrics_port,
+        spares=list(hosts)[len(options.nodes) :],  # `hosts` has the --node entries first, and then the spares.
+        zones=options.zones,
+        leader_zone=options.leader_zone,
+        standby_of=None if primary is None else read_primary_settings(primary, options.identity),
+        backup=options.backup,
+        lease_s=options.lease_s,
+        is_synchronous=options.synchronous,
     )
 
 
-def _kubernetes_site(given: InitOptions, cluster_id: str) -> KubernetesSite:
-    if given.compose:
+def _kubernetes_site(options: InitOptions, cluster_id: str) -> KubernetesSite:
+    if options.compose:
         raise click.UsageError("--compose and --kubernetes exclude each other: give one of them")
-    if given.standby_of is not None:
+    if options.standby_of is not None:
         raise click.UsageError(
             "--kubernetes makes no standby, because the names of pods do not resolve outside their Kubernetes"
         )
 
     def zones_of(values: tuple[str, ...]) -> dict[str, str]:
-        return {name: given.zones.get(name, "") for name in (value.partition("=")[0] for value in values)}
+        return {name: options.zones.get(name, "") for name in (value.partition("=")[0] for value in values)}
 
     site = KubernetesSite(
-        namespace=cluster_id if given.namespace is None else given.namespace,
-        storage=STORAGE if given.storage is None else given.storage,
-        storage_class=given.storage_class,
-        zone_labels=given.labels_by_zone(),
-        backup_role=given.backup_role,
-        backup_claim=given.backup_claim,
-        gateways=zones_of(given.gateways),
-        relays=zones_of(given.relays),
-        gateway_port=given.gateway_port,
+        namespace=cluster_id if options.namespace is None else options.namespace,
+        storage=STORAGE if options.storage is None else options.storage,
+        storage_class=options.storage_class,
+        zone_labels=options.labels_by_zone(),
+        backup_role=options.backup_role,
+        backup_claim=options.backup_claim,
+        gateways=zones_of(options.gateways),
+        relays=zones_of(options.relays),
+        gateway_port=options.gateway_port,
     )
     site.check()
     return site
 
 
-def _behind_service(site: SiteOptions, pods: KubernetesSite, nodes: dict[str, str]) -> SiteOptions:
-    """Give each gateway the names of their Service and every HOST of --gateway, because any of them may answer."""
-    service = pods.gateway_host
+def _behind_service(site: SiteOptions, kubernetes: KubernetesSite, nodes: dict[str, str]) -> SiteOptions:
+    """Return the site with all gateways behind one Kubernetes Service.
+
+    Any gateway may answer a request to the Service. So each gateway's certificate must be valid for all the DNS names
+    of the Service, and for every HOST that --gateway gives.
+    """
+    service = kubernetes.gateway_host
     names = [service.partition(".")[0], service.removesuffix(".svc"), f"{service}.cluster.local"]
     names += [bare_host(name, host) for name, host in site.gateways.items() if name not in nodes]
     return replace(site, gateways=dict.fromkeys(site.gateways, service), shared_gateway_hosts=names)
 
 
-def _check_backup_options(given: InitOptions) -> None:
-    if given.backup_env is not None and not given.backup and given.standby_of is None:
+def _check_backup_options(options: InitOptions) -> None:
+    if options.backup_env is not None and not options.backup and options.standby_of is None:
         raise click.UsageError("--backup-env is for a backup: add --backup s3://BUCKET/PREFIX")
-    if given.lease_s is None and not given.synchronous:
+    if options.lease_s is None and not options.synchronous:
         return
-    if given.standby_of is not None:
+    if options.standby_of is not None:
         raise click.UsageError("a standby has the backup settings of its cluster: leave out --lease and --synchronous")
-    if not given.backup:
+    if not options.backup:
         raise click.UsageError("--lease and --synchronous are for a backup: add --backup URL")
-    if given.lease_s is None:
+    if options.lease_s is None:
         raise click.UsageError("--synchronous needs a lease: add --lease 3, for example")
 
 
-def _cluster_id(given: InitOptions, primary: ClusterConfig | None) -> str:
+def _cluster_id(options: InitOptions, primary: ClusterConfig | None) -> str:
+    """Return --cluster, or the primary's id for a standby. Raises UsageError for options that do not fit that case."""
     if primary is not None:
-        if given.cluster_id not in (None, primary.cluster_id):
+        if options.cluster_id not in (None, primary.cluster_id):
             raise click.UsageError(f"a standby has the id of its cluster, {primary.cluster_id}: leave out --cluster")
-        if given.backup or given.tokens or given.compose:
+        if options.backup or options.tokens or options.compose:
             raise click.UsageError(
                 "a standby shares the backup and tokens of its cluster: leave out --backup, --token and --compose"
             )
         return primary.cluster_id
-    if given.identity is not None:
+    if options.identity is not None:
         raise click.UsageError("--identity is for a standby: add --standby-of FILE")
-    if given.cluster_id is None:
+    if options.cluster_id is None:
         raise click.UsageError("give --cluster ID for a new cluster, or --standby-of FILE for a standby")
-    return given.cluster_id
+    return options.cluster_id
 
 
-def _site_options(given: InitOptions, nodes: dict[str, str], primary: ClusterConfig | None) -> SiteOptions:
-    if bool(given.relays) != bool(given.webhook):
+def _site_options(options: InitOptions, nodes: dict[str, str], primary: ClusterConfig | None) -> SiteOptions:
+    """Check and collect the options for gateways, relays and tokens. `nodes` maps each node's name to its host."""
+    if bool(options.relays) != bool(options.webhook):
         raise click.UsageError("--relay and --webhook go together: give both")
-    if given.allow_http and not given.webhook:
+    if options.allow_http and not options.webhook:
         raise click.UsageError("--allow-http is for a webhook: add --relay and --webhook")
-    tokens = _token_roles(given.tokens)
+    tokens = _token_roles(options.tokens)
     # A name has the same host in --node, --gateway and --relay.
-    known = dict(nodes)
+    host_by_name = dict(nodes)
 
     def hosts_of(option: str, values: tuple[str, ...]) -> dict[str, str]:
         hosts = {}
         for value in values:
             name, _, given_host = value.partition("=")
-            host = given_host or known.get(name, "")
-            contradicts = name in known and known[name] != host
+            host = given_host or host_by_name.get(name, "")
+            contradicts = name in host_by_name and host_by_name[name] != host
             if not host or contradicts or name in hosts:
                 raise click.UsageError(
                     f"{option} {value}: expected one of {', '.join(nodes)}, or NAME=HOST with a new name, each once"
                 )
-            known[name] = host
+            host_by_name[name] = host
             hosts[name] = host
         return hosts
 
     return SiteOptions(
-        gateways=hosts_of("--gateway", given.gateways),
-        relays=hosts_of("--relay", given.relays),
-        webhook=given.webhook,
+        gateways=hosts_of("--gateway", options.gateways),
+        relays=hosts_of("--relay", options.relays),
+        webhook=options.webhook,
         tokens=tokens,
-        backup_env=read_env_file(given.backup_env, is_for_compose=given.compose) if given.backup_env else None,
-        gateway_port=given.gateway_port,
-        relay_metrics_port=given.metrics_port + 1 if given.metrics_port else 0,
+        backup_env=read_env_file(options.backup_env, is_for_compose=options.compose) if options.backup_env else None,
+        gateway_port=options.gateway_port,
+        # A relay may share its host with a node, so it gets the next port. 0 means no metrics.
+        relay_metrics_port=options.metrics_port + 1 if options.metrics_port else 0,
         primary=primary,
-        allows_http=given.allow_http,
+        allows_http=options.allow_http,
     )
 
 
@@ -381,27 +397,29 @@ def _say_host_steps(
         warn(f"the systemd unit hides {folder} from a node. With install.sh, use a folder below /mnt.")
 
 
-def _say_what_to_hand_out(directory: Path, given: InitOptions, urls: list[str]) -> None:
-    if given.backup:
+def _say_what_to_hand_out(directory: Path, options: InitOptions, urls: list[str]) -> None:
+    if options.backup:
         say(f"Keep {directory / IDENTITY_NAME} in two safe places: without it nobody can restore the backup.")
-    if given.gateways:
+    if options.gateways:
         say(f"Callers of {', '.join(urls)} must trust {directory}/tls/gateways-ca.crt.")
-    if given.relays:
+    if options.relays:
         say(f"Give the webhook's receiver the secret in {directory / SECRET_NAME}.")
-    if given.tokens:
+    if options.tokens:
         say(f"The tokens are in {directory}/tls/NAME.token. They do not expire.")
 
 
-def named_hosts(given: dict[str, tuple[str, ...]], pods: KubernetesSite | None) -> dict[str, str]:
+def named_hosts(given: dict[str, tuple[str, ...]], kubernetes: KubernetesSite | None) -> dict[str, str]:
     """Parse NAME=HOST arguments into a map from node name to host. `given` maps each option to its values.
 
-    On Kubernetes the values are only names.
+    On Kubernetes the values are only names, and `kubernetes` supplies the hosts.
     """
     hosts = {}
     for option, nodes in given.items():
         for node in nodes:
-            name, is_given, host = (node if pods is None else pods.with_host(option, node)).partition("=")
-            if not is_given or not host or name in hosts:
+            name, equals_sign, host = (node if kubernetes is None else kubernetes.with_host(option, node)).partition(
+                "="
+            )
+            if not equals_sign or not host or name in hosts:
                 raise click.UsageError(f"{option} {node}: expected NAME=HOST, such as n1=host1, each name once")
             hosts[name] = host
     return hosts

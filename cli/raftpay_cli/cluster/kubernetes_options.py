@@ -1,4 +1,4 @@
-"""The options of `raftpay init --kubernetes`."""
+"""The options of `raftpay init --kubernetes`, which writes manifests to run a deployment on Kubernetes."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, fields
@@ -40,7 +40,7 @@ _OPTIONS = (
 
 
 def kubernetes_options(function: Callable[..., int]) -> Callable[..., int]:
-    """Add the options whose values are the fields of `KubernetesOptions`, and those of kubernetes_update.py."""
+    """Add the options to a command. It receives the fields of `KubernetesOptions`, `update` and `separate_secrets`."""
     for option in reversed(_OPTIONS):
         function = option(function)
     return function
@@ -48,7 +48,7 @@ def kubernetes_options(function: Callable[..., int]) -> Callable[..., int]:
 
 @dataclass(frozen=True, slots=True)
 class KubernetesOptions:
-    """The constructor raises UsageError for options that do not go together."""
+    """The Kubernetes options of a new deployment. The constructor raises UsageError if they do not go together."""
 
     kubernetes: bool
     image: str | None
@@ -67,6 +67,7 @@ class KubernetesOptions:
             raise click.UsageError("--kubernetes needs the image that you have pushed: add --image REGISTRY/NAME:TAG")
 
     def labels_by_zone(self) -> dict[str, str]:
+        """Parse --zone-label into a map from each zone to the "VALUE" or "KEY=VALUE" that labels its machines."""
         labels = {}
         for value in self.zone_label:
             zone, _, label = value.partition("=")

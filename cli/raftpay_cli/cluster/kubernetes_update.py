@@ -1,4 +1,8 @@
-"""`raftpay init --update`, which writes the generated files of a deployment on Kubernetes again."""
+"""`raftpay init --update`, which writes the generated files of a deployment on Kubernetes again.
+
+`raftpay init --kubernetes` has saved its options in the file site.json. An update reads them from there, and only the
+size of the volumes and the handling of the Secrets can be changed.
+"""
 
 from pathlib import Path
 
@@ -23,6 +27,11 @@ def check_not_given(names: set[str]) -> None:
 
 
 def update_folder(settings: CliSettings, folder: Path, storage: str | None, *, separates_secrets: bool) -> None:
+    """Rewrite the manifests and the script in the deployment's folder, and print how to apply them.
+
+    `storage` is the new size of each node's volume, or None to keep the size. `separates_secrets` leaves the Secrets to
+    `raftpay.sh secrets` from now on; a later update does not undo that.
+    """
     settings.lock(folder)
     before = try_load_site(folder)
     if before is None:

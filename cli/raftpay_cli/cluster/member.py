@@ -66,25 +66,25 @@ def add(
     raftpay member add n4
     raftpay node run --config cluster.toml --name n4
     """
-    in_file = None if settings.given_addresses else settings.cluster().nodes.get(name)
-    if in_file is not None:
-        peer = in_file.peer if peer is None else peer
-        client_address = in_file.client if client_address is None else client_address
-        spare = spare or in_file.spare
+    node_in_file = None if settings.given_addresses else settings.cluster().nodes.get(name)
+    if node_in_file is not None:
+        peer = node_in_file.peer if peer is None else peer
+        client_address = node_in_file.client if client_address is None else client_address
+        spare = spare or node_in_file.spare
     if peer is None or client_address is None:
         raise click.UsageError(_describe_missing_addresses(settings, name))
     with open_client(settings) as client:
-        if in_file is not None:
-            _warn_of_contradictions(client, in_file, peer=peer, address=client_address, zone=zone)
+        if node_in_file is not None:
+            _warn_of_contradictions(client, node_in_file, peer=peer, address=client_address, zone=zone)
             # Pass on the zone from our file, because the other hosts' files may not list this node. Skip that if the
             # cluster is too old to record zones.
-            if in_file.zone and client.status().command_version >= SETTINGS_VERSION:
-                zone = zone or in_file.zone
+            if node_in_file.zone and client.status().command_version >= SETTINGS_VERSION:
+                zone = zone or node_in_file.zone
         client.add_member(name, peer=peer, client=client_address, is_spare=spare, zone=zone)
         settings.mark_done(f"{name} is a member.")
     _print_members(settings)
-    then = "waits as a spare" if spare else "votes by itself"
-    say(f"Once {name} runs, it catches up and then {then}: watch it with `raftpay member list`.")
+    later_role = "waits as a spare" if spare else "votes by itself"
+    say(f"Once {name} runs, it catches up and then {later_role}: watch it with `raftpay member list`.")
     return ExitCode.OK
 
 
@@ -98,6 +98,7 @@ def _describe_missing_addresses(settings: CliSettings, name: str) -> str:
 
 
 def _warn_of_contradictions(client: Client, node: NodeConfig, *, peer: str, address: str, zone: str) -> None:
+    """Warn if the options of `member add` differ from the node's section in the cluster file."""
     options = [("--peer", peer, node.peer), ("--client", address, node.client), ("--zone", zone, node.zone)]
     differences = []
     for option, given, in_file in options:
@@ -119,7 +120,9 @@ def _warn_of_contradictions(client: Client, node: NodeConfig, *, peer: str, addr
 @click.option("--client-port", type=_PORT, help="[default: that of OLD]")
 @click.option("--metrics-port", type=click.IntRange(0, 65_535), help="0 for none.  [default: that of OLD]")
 @pass_settings
-def replace(settings: CliSettings, /, *, old: str, new: str | None, zone: str | None, **given: int | None) -> int:
+def replace(
+    settings: CliSettings, /, *, old: str, new: str | None, zone: str | None, **port_options: int | None
+) -> int:
     """Replace the machine of the node OLD, alive or dead, by a new one.
 
     Run this in the folder that `raftpay init` made. It creates a folder with everything that the new host needs, secret
@@ -136,51 +139,56 @@ def replace(settings: CliSettings, /, *, old: str, new: str | None, zone: str | 
     from raftpay_cli.cluster.init import named_hosts  # noqa: PLC0415
 
     settings.lock_site()
-    pods = try_load_site(settings.config_path().parent)
-    ports = tuple(given[f"{kind}_port"] for kind in ("peer", "client", "metrics"))
-    successor = None
+    kubernetes = try_load_site(settings.config_path().parent)
+    ports = tuple(port_options[f"{kind}_port"] for kind in ("peer", "client", "metrics"))
+    replacement = None
     if new is not None:
-        successor = ReplacementNode(*named_hosts({"--with": (new,)}, pods).popitem(), zone, ports)
+        replacement = ReplacementNode(*named_hosts({"--with": (new,)}, kubernetes).popitem(), zone, ports)
     elif any(value is not None for value in (zone, *ports)):
         raise click.UsageError("another zone or port needs a new name: add --with NAME=HOST")
-    host = _make_host(settings, old, successor)
+    host = _prepare_replacement(settings, old, replacement)
     name = host.node.name
     folder = os.path.relpath(host.folder)
     message = f"Made the folder {folder}. It holds secret keys: copy it only over a safe channel."
-    before = None if successor is None else host.update_own_file()
-    if pods is not None:
-        _update_manifests(settings, pods, name)
+    previous_file = None if replacement is None else host.update_own_file()
+    if kubernetes is not None:
+        _update_manifests(settings, kubernetes, name)
     settings.mark_done(message)
     value = {"name": name, "replaces": old, "folder": str(host.folder), "client": host.node.client}
     emit(value, is_json=settings.is_json, table=lambda: [message])
     config = settings.cluster()
-    if pods is not None:
-        secrets = "./raftpay.sh secrets && " if pods.has_separate_secrets else ""
+    if kubernetes is not None:
+        secrets = "./raftpay.sh secrets && " if kubernetes.has_separate_secrets else ""
         say(f"Start the node: {secrets}kubectl apply -k .")
     else:
         say(f"Start the node on its host: raftpay node run --config {name}/cluster.toml --name {name}")
         if config.backup or config.standby:
             say("Like the other hosts, it needs the mount or the credentials of the backup target.")
-    if before is not None:
+    if previous_file is not None:
         say(f"Once it has caught up, the cluster removes {old}: watch it with `raftpay member list`.")
-        say(f"{config.path.name} here now has {name} in place of {old}; {before.name} is the file as it was.")
-        if pods is None:
+        say(f"{config.path.name} here now has {name} in place of {old}; {previous_file.name} is the file as it was.")
+        if kubernetes is None:
             say(f"When {old} is gone, copy the file to the other hosts, which need no restart: see {_CHANGE_STEPS}")
     return ExitCode.OK
 
 
-def _update_manifests(settings: CliSettings, pods: "KubernetesSite", name: str) -> None:
+def _update_manifests(settings: CliSettings, kubernetes: "KubernetesSite", name: str) -> None:
     from raftpay.admin.kubernetes.kustomization import write_manifests  # noqa: PLC0415
 
     try:
-        write_manifests(settings.cluster(), pods, new_nodes=[name])
+        write_manifests(settings.cluster(), kubernetes, new_nodes=[name])
     except OSError as error:
         raise ConfigError(
             f"{error.filename} cannot be written: {error.strerror}. Fix that, and run this again"
         ) from error
 
 
-def _make_host(settings: CliSettings, old: str, successor: "ReplacementNode | None") -> "NewHost":
+def _prepare_replacement(settings: CliSettings, old: str, replacement: "ReplacementNode | None") -> "NewHost":
+    """Write the new host's folder, and add its node to the cluster as the replacement of `old`, unless it is a member.
+
+    `replacement` is None if the new machine keeps the name and address of `old`. If the cluster certainly has not added
+    the node, a folder that this call has created is removed again.
+    """
     from raftpay.admin.cluster_files import NewHost  # noqa: PLC0415
 
     config = settings.cluster()
@@ -193,7 +201,7 @@ def _make_host(settings: CliSettings, old: str, successor: "ReplacementNode | No
         view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
     if view.leader.shipping is not None and config.backup is None:
         raise ConfigError(f"{config.path} lacks the section [backup] that {view.leader.name} has: add it there first")
-    host = NewHost(config, view.members.members, old, successor)
+    host = NewHost(config, view.members.members, old, replacement)
     node = host.node
     is_new = not host.folder.exists()
     host.write_folder()
@@ -220,7 +228,7 @@ def remove(settings: CliSettings, name: str) -> int:
     with open_client(settings) as client:
         client.remove_member(name)
         settings.mark_done(f"{name} is no longer a member.")
-    members = {one.name for one in _print_members(settings).members} - {name}
+    members = {info.name for info in _print_members(settings).members} - {name}
     say(f"{name} is no longer a member: stop it.")
     if not settings.given_addresses:
         _advise_on_sections(settings.cluster(), members, removed=name)
@@ -230,7 +238,8 @@ def remove(settings: CliSettings, name: str) -> int:
 def _advise_on_sections(config: ClusterConfig, members: set[str], *, removed: str) -> None:
     """Advise removing the sections of former members, but only if a node could start with the rest of the file."""
     outside = [node for node in config.nodes.values() if node.name not in members]
-    # Any other section of a spare or a joining node may be that of a node which is still to be added.
+    # Besides the removed node, list only those that are neither spares nor marked `joins`. A section with one of those
+    # marks may describe a node that is still to be added.
     former = [node.name for node in outside if node.name == removed or not (node.spare or node.joins)]
     if not former:
         return
@@ -259,7 +268,7 @@ def lead(settings: CliSettings, name: str) -> int:
 
 
 def _print_members(settings: CliSettings) -> MemberList:
-    """Print and return the member list. It is the leader's if possible, because only that has each one's progress."""
+    """Print and return the member list. Prefer the leader's list, because only it shows each member's progress."""
     view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
     if view.members is None:
         seen = "; ".join(f"{node.name} ({node.address}): {node.problem or 'has no list yet'}" for node in view.nodes)
@@ -276,26 +285,26 @@ def _print_members(settings: CliSettings) -> MemberList:
     return member_list
 
 
-def _tables(found: MemberList) -> Iterator[Table | Text]:
+def _tables(member_list: MemberList) -> Iterator[Table | Text]:
     shown = table(
         "member", "peer", "client", "counts as", "reached", "log up to", right=["log up to"], whole=["member"]
     )
-    for one in found.members:
-        reached = styled_word("yes" if one.connected else "no")
+    for info in member_list.members:
+        reached = styled_word("yes" if info.connected else "no")
         # The leader assumes a match index of 1 until a member answers, so show no index for such a member.
-        is_unknown = one.match_index is None or (one.match_index <= 1 and not one.connected)
-        log_up_to = "" if is_unknown else f"{one.match_index:,}"
-        shown.add_row(one.name, one.peer, one.client, _member_role(one, found), reached, log_up_to)
+        is_unknown = info.match_index is None or (info.match_index <= 1 and not info.connected)
+        log_up_to = "" if is_unknown else f"{info.match_index:,}"
+        shown.add_row(info.name, info.peer, info.client, _member_role(info, member_list), reached, log_up_to)
     yield shown
-    for name in (one.name for one in found.members if one.lacks_history):
+    for name in (info.name for info in member_list.members if info.lacks_history):
         yield Text(f"{name} is still fetching history. Wait for `raftpay node ready --name {name}`", style="yellow")
 
 
-def _member_role(one: MemberInfo, found: MemberList) -> str:
-    if one.name == found.leader:
+def _member_role(info: MemberInfo, member_list: MemberList) -> str:
+    if info.name == member_list.leader:
         return "leader"
-    if one.is_spare and one.replaces:
-        return f"successor of {one.replaces}"
-    if one.is_spare:
-        return f"spare (replaced by {one.replaced_by})" if one.replaced_by else "spare"
-    return "voter" if one.is_voter else "learner"
+    if info.is_spare and info.replaces:
+        return f"successor of {info.replaces}"
+    if info.is_spare:
+        return f"spare (replaced by {info.replaced_by})" if info.replaced_by else "spare"
+    return "voter" if info.is_voter else "learner"

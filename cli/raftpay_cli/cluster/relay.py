@@ -1,4 +1,9 @@
-"""The `raftpay relay` commands, which run and control the relay (raftpay.relay) of events to webhooks and NATS."""
+"""The `raftpay relay` commands, which run and control the relay (raftpay.relay) of events to webhooks and NATS.
+
+An *endpoint* is one webhook or NATS stream in the relay's TOML file. Its *position* says up to which event it has been
+served. The commands skip, replay, resume and forget *steer* an endpoint: they send their request to the cluster, not to
+a relay, so they work from any host.
+"""
 
 import asyncio
 import contextlib
@@ -26,8 +31,9 @@ from raftpay_cli.output import emit, format_duration, format_time_s, say, table
 from raftpay_cli.settings import CliSettings
 from raftpay_cli.times import parse_time_ns
 
-_file = click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
-_endpoint = click.argument("endpoint")
+_STDERR_FD = 2
+_file_argument = click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+_endpoint_argument = click.argument("endpoint")
 
 
 class RelayGroup(DefaultCommandGroup):
@@ -38,11 +44,14 @@ class RelayGroup(DefaultCommandGroup):
 
         If the first argument names both a subcommand and a valid relay file, run that file.
         """
-        sizes = {option.opts[0]: 1 if getattr(option, "is_flag", False) else 2 for option in self.params}
-        at = 0
-        while at < len(args) and args[at].partition("=")[0] in sizes:
-            at += sizes.get(args[at], 1)
-        args = args[at:] + args[:at]
+        # Move leading global options to the end, so that the subcommand or file comes first. A flag is one word, and
+        # so is `--option=value`. Any other option is two.
+        words_by_option = {option.opts[0]: 1 if getattr(option, "is_flag", False) else 2 for option in self.params}
+        index = 0
+        while index < len(args) and args[index].partition("=")[0] in words_by_option:
+            index += words_by_option.get(args[index], 1)
+        args = args[index:] + args[:index]
+        # If the name occurs twice, as in `relay run run`, the first is the subcommand and the second is the file.
         if args and args[0] in self.commands and args[0] not in args[1:]:
             with contextlib.suppress(ConfigError):
                 endpoints.load(Path(args[0]))
@@ -76,7 +85,7 @@ def _client(settings: CliSettings) -> AsyncClient:
 
 
 @relay.command()
-@_file
+@_file_argument
 @click.option("--metrics", metavar="HOST:PORT", help="Serve /metrics and /healthz here, without TLS or a token.")
 @click.option("--allow-copy", is_flag=True, help="Also send from a test copy. Receivers cannot tell the difference.")
 @log_format_option
@@ -89,6 +98,7 @@ def run(settings: CliSettings, file: Path, metrics: str | None, allow_copy: bool
     and certificates. SIGTERM or Ctrl-C stops the relay once the requests in flight are answered. It exits with 1 if its
     token is refused, or if no endpoint can go on after a restore.
     """
+    # Ignore SIGHUP until the relay has its handler, or an early reload would kill the process.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     configured = endpoints.load(file)
 
@@ -104,7 +114,7 @@ def run(settings: CliSettings, file: Path, metrics: str | None, allow_copy: bool
                 with contextlib.suppress(asyncio.CancelledError):
                     await task
 
-    handler = BackgroundHandler(2)
+    handler = BackgroundHandler(_STDERR_FD)
     log_through(handler, is_json=log_format == "json")
     try:
         asyncio.run(serve())
@@ -121,14 +131,15 @@ def status(settings: CliSettings) -> int:
     Exits with 1 if any endpoint is failing, blocked or stopped, or has no running relay.
     """
     with open_client(settings) as client:
-        seen = client.status()
-        if not seen.is_ready and seen.leader_address and not settings.is_local:
+        node_status = client.status()
+        # `is_ready` is true only on a leader that serves requests.
+        if not node_status.is_ready and node_status.leader_address and not settings.is_local:
             # A follower may lack the latest report, so ask the leader. If it is unreachable, use the follower's answer.
             with contextlib.suppress(NotCommitted):
-                seen = client.status(address=seen.leader_address)
-    if not seen.is_ready:
-        say(f"This is from {seen.name}, which does not lead: it may lack the latest reports.")
-    endpoints = seen.relays
+                node_status = client.status(address=node_status.leader_address)
+    if not node_status.is_ready:
+        say(f"This is from {node_status.name}, which does not lead: it may lack the latest reports.")
+    endpoints = node_status.relays
     emit(
         {"endpoints": msgspec.to_builtins(endpoints)},
         is_json=settings.is_json,
@@ -142,8 +153,8 @@ def _endpoint_tables(endpoints: list[EndpointInfo]) -> Iterator[Table | str]:
         yield "No relay has reported to this cluster. That needs a token added `--with relay`, and all nodes upgraded."
         return
     # Endpoints that share a name are shown by their ids.
-    uses = Counter(endpoint.name for endpoint in endpoints)
-    names = {endpoint.id: endpoint.name if uses[endpoint.name] == 1 else endpoint.id for endpoint in endpoints}
+    count_by_name = Counter(endpoint.name for endpoint in endpoints)
+    names = {endpoint.id: endpoint.name if count_by_name[endpoint.name] == 1 else endpoint.id for endpoint in endpoints}
     numbers = "events behind", "lag", "reported"
     shown = table("endpoint", "state", *numbers, "host", "token", right=numbers, whole=["endpoint"])
     for endpoint in endpoints:
@@ -157,18 +168,21 @@ def _endpoint_tables(endpoints: list[EndpointInfo]) -> Iterator[Table | str]:
 
 
 def _steer(settings: CliSettings, request: SteerRelayRequest, result: str) -> int:
+    """Send a request about an endpoint to the cluster, and print the endpoint's name followed by the words `result`."""
+
     async def ask() -> str:
         async with _client(settings) as client:
             return await client._ask(Operations.steer_relay, request)
 
-    id_ = asyncio.run(ask())
-    settings.mark_done(done := f"{id_.partition('@')[0]} {result}.")
-    emit({"endpoint": id_, "action": request.action}, is_json=settings.is_json, table=lambda: [done])
+    # The reply is the endpoint's id: its name, "@" and a short hash.
+    endpoint_id = asyncio.run(ask())
+    settings.mark_done(done := f"{endpoint_id.partition('@')[0]} {result}.")
+    emit({"endpoint": endpoint_id, "action": request.action}, is_json=settings.is_json, table=lambda: [done])
     return ExitCode.OK
 
 
 @relay.command()
-@_endpoint
+@_endpoint_argument
 @click.argument("event")
 @pass_settings
 def skip(settings: CliSettings, endpoint: str, event: str) -> int:
@@ -181,7 +195,7 @@ def skip(settings: CliSettings, endpoint: str, event: str) -> int:
 
 
 @relay.command()
-@_endpoint
+@_endpoint_argument
 @click.option("--from", "begin", required=True, metavar="DATE", help="A day or an instant: 2026-01-01T09:00+01:00.")
 @pass_settings
 def replay(settings: CliSettings, endpoint: str, begin: str) -> int:
@@ -196,7 +210,7 @@ def replay(settings: CliSettings, endpoint: str, begin: str) -> int:
 
 
 @relay.command()
-@_endpoint
+@_endpoint_argument
 @pass_settings
 def resume(settings: CliSettings, endpoint: str) -> int:
     """Retry an endpoint now, even if it was stopped by an HTTP 410 reply."""
@@ -204,7 +218,7 @@ def resume(settings: CliSettings, endpoint: str) -> int:
 
 
 @relay.command()
-@_endpoint
+@_endpoint_argument
 @pass_settings
 def forget(settings: CliSettings, endpoint: str) -> int:
     """Remove a retired endpoint from the cluster.
@@ -216,8 +230,8 @@ def forget(settings: CliSettings, endpoint: str) -> int:
 
 
 @relay.command()
-@_file
-@_endpoint
+@_file_argument
+@_endpoint_argument
 @pass_settings
 def test(settings: CliSettings, file: Path, endpoint: str) -> int:
     """Send a `relay.test` event to an endpoint of FILE.
@@ -226,6 +240,7 @@ def test(settings: CliSettings, file: Path, endpoint: str) -> int:
     confirm the event.
     """
     configured = endpoints.load(file)
+    # Accept the full name, such as "webhook.shop", or only "shop".
     names = [name for name in configured.by_name if endpoint in (name, name.partition(".")[2])]
     if len(names) != 1:
         raise ConfigError(f"endpoint: found {endpoint!r}, expected one of {', '.join(configured.by_name)}")

@@ -74,6 +74,7 @@ def serve(
     no tokens, and is served on loopback only. Run as many gateways as you like. SIGTERM or Ctrl-C stops the gateway
     once the requests in progress are answered. It reloads --tls-cert and --tls-key when they change, and on SIGHUP.
     """
+    # SIGHUP asks for a reload of the certificate, and must not kill the gateway while it starts.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     prefix = check_prefix(path_prefix)
     proxies = [*map(check_network, trusted_proxy)]

@@ -1,4 +1,9 @@
-"""The commands `raftpay up` and `raftpay down`, which start and stop a local cluster by using raftpay.local."""
+"""The commands `raftpay up` and `raftpay down`, which start and stop a local cluster by using raftpay.local.
+
+A local cluster is a set of node processes on this machine, with their data in one directory. The process of `up` is
+their supervisor, and also runs a gateway and, with --webhook, a relay. It listens on a control socket in that
+directory, through which `down` and the `raftpay local` commands reach it.
+"""
 
 import asyncio
 import contextlib
@@ -30,6 +35,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, say, styled_word, table
 from raftpay_cli.settings import DATA_DEFAULT, CliSettings
 
+# The file in the cluster's directory that gets the output of `up --detach`.
 LOG_NAME: Final = "up.log"
 _POLL_S: Final = 0.05
 
@@ -107,20 +113,21 @@ def up(
         is_new=found,
     )
     if detach:
+        # The other options shape the cluster's directory, which `_detach` sets up before it starts the child.
         given = {"lineage": lineage, "http-port": http_port, "webhook": webhook}
-        return _detach(
-            settings, cluster, [f"--{name}={value}" for name, value in given.items() if value is not None], webhook
-        )
+        child_options = [f"--{name}={value}" for name, value in given.items() if value is not None]
+        return _detach(settings, cluster, child_options, webhook)
     # Import late, because `down` and `--detach` need no HTTP server.
     from raftpay.local.gateway import LocalGateway  # noqa: PLC0415
     from raftpay.local.relay import LocalRelay  # noqa: PLC0415
     from raftpay_lab.drills.dashboard_routes import DashboardTester  # noqa: PLC0415
 
-    # Python prints the warnings of the gateway and the relay, but would leave out their time and their fields.
+    # No log handler is set up here, so Python's fallback handler prints the warnings of the gateway and the relay. Give
+    # it our format, or it would leave out their time and their fields.
     if logging.lastResort is not None:
         logging.lastResort.setFormatter(LineFormatter())
     gateway = LocalGateway(cluster, port=http_port, lineage=lineage)
-    tester = DashboardTester(cluster)
+    tester = DashboardTester(cluster)  # This serves the dashboard's buttons that start a load and inject faults.
     relay = LocalRelay(cluster, webhook, say=say)
 
     def on_ready(leader: str) -> None:
@@ -133,7 +140,8 @@ def up(
         async with contextlib.aclosing(tester), contextlib.aclosing(gateway), contextlib.aclosing(relay):
             return await Supervisor(cluster, say=say, on_ready=on_ready).run(before_stop=relay.aclose)
 
-    return settings.mark_done("The local cluster has run, and was stopped.", EXIT_CODES[asyncio.run(supervise())])
+    supervisor_exit = asyncio.run(supervise())
+    return settings.mark_done("The local cluster has run, and was stopped.", EXIT_CODES[supervisor_exit])
 
 
 @click.command(cls=CliCommand)
@@ -174,6 +182,7 @@ def _is_found_by_default(directory: Path) -> bool:
 def _show_ready(
     settings: CliSettings, cluster: LocalCluster, leader: str, pids: Mapping[str, int | None], webhook: str | None
 ) -> None:
+    """Print the nodes and addresses of a cluster that has just become ready. `pids` has each node's process id."""
     status = try_status(cluster.address(leader), cluster.config.certificate)
     peers = [] if status is None else status.peers
     roles = {peer.name: "spare" for peer in peers if peer.is_spare}
@@ -223,6 +232,7 @@ def _show_ready(
 
 
 def _next_steps(directory: Path, *, ending: str) -> str:
+    """Return commands for the user to try on the new cluster, followed by the line `ending`."""
     lines = []
     if Path(CONFIG_NAME).is_file() and not Path(CONFIG_NAME).samefile(directory / CONFIG_NAME):
         lines.append(
@@ -267,9 +277,11 @@ def _detach(settings: CliSettings, cluster: LocalCluster, options: list[str], we
             # The child is not listening yet, or is exiting. It exits if its start takes too long, so this loop ends.
             time.sleep(_POLL_S)
             continue
-        if died := [node for node in answer.nodes if node.state == NodeState.DIED]:
+        if dead_nodes := [node for node in answer.nodes if node.state == NodeState.DIED]:
             send(cluster.directory, ControlRequest("down"))
-            raise LocalClusterError(f"the local cluster did not start: {died[0].name} died; see {died[0].log}")
+            raise LocalClusterError(
+                f"the local cluster did not start: {dead_nodes[0].name} died; see {dead_nodes[0].log}"
+            )
         assert answer.leader is not None
         settings.mark_done(f"The local cluster in {cluster.directory} runs in the background.")
         _show_ready(settings, cluster, answer.leader, {node.name: node.pid for node in answer.nodes}, webhook)

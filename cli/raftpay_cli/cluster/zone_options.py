@@ -25,6 +25,7 @@ def zone_options(function: Callable[..., int]) -> Callable[..., int]:
 
 
 def _zones_by_node(_context: click.Context, _parameter: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:
+    """Parse the values of --zone, as a click callback: "paris=n1,n2" becomes {"n1": "paris", "n2": "paris"}."""
     zones = {}
     for value in values:
         zone, _, nodes = value.partition("=")
