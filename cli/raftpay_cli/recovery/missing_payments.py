@@ -8,7 +8,8 @@ from raftpay.protocol import EpochInfo, NodeStatus
 from raftpay_cli.output import format_time
 from raftpay_cli.settings import CliSettings
 
-# This follows an all-clear that rests on a synchronous backup. No target shows that its cluster has abandoned it.
+# A caveat that is printed after "nothing is missing" if that claim rests on a synchronous backup. The old cluster may
+# have moved on to another backup target, and nothing in the abandoned target would show that.
 UNLESS_TARGET_WAS_ABANDONED: Final = (
     "That does not hold if the old cluster had gone on with another target, after `raftpay backup synchronous "
     "--target-lost`. In that case, take no payments here, and recover from that other target instead."
@@ -23,14 +24,15 @@ def newest_status(settings: CliSettings, client: Client) -> NodeStatus:
 def loss_warning(opened: EpochInfo, status: NodeStatus) -> str | None:
     """Return a sentence on the payments that the ledger may lack, or None if nothing is missing.
 
-    A recovery that may have lost payments names the lineage after its own cluster. Whether the lineage has changed
-    with the opening says nothing: a standby gets that lineage when it is opened, and a restored ledger has it before.
+    `opened` is the ledger's epoch after the opening. A recovery that may have lost payments sets the lineage to the
+    bootstrap id of the new cluster (`founding_id`), so the two are compared. Comparing the lineage before and after the
+    opening would not work: a standby gets the new lineage when it is opened, but a restored ledger has it before.
     """
-    open_since = [loss.time for loss in status.losses if loss.is_open]
+    open_loss_times = [loss.time for loss in status.losses if loss.is_open]
     if opened.lineage == status.founding_id:
-        since = min([opened.time, *open_since])
+        since = min([opened.time, *open_loss_times])
         return f"Payments made after {format_time(since)} may be missing."
-    if open_since:
-        since = min(open_since)
+    if open_loss_times:
+        since = min(open_loss_times)
         return f"An earlier loss is still open, so payments made after {format_time(since)} may be missing."
     return None

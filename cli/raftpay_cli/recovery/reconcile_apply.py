@@ -1,4 +1,10 @@
-"""Implements `raftpay reconcile --apply`: it shows the plan, replays the lost events, and reports what is left."""
+"""Implements `raftpay reconcile --apply`: it shows the plan, replays the lost events, and reports what is left.
+
+A *plan* compares the old ledger with the new one, and puts each lost item (such as a transfer, an account or a refused
+id) into one of three groups. In a `PlanSummary`, `count` is the number that can be brought back, `omitted` has those
+that stay out, and `left` has those that are left to the operator to decide. After the replay a second plan, `rest`,
+shows what is still missing.
+"""
 
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import asdict, replace
@@ -32,13 +38,17 @@ from raftpay_cli.recovery.recover import unapplied_tables
 from raftpay_cli.settings import CliSettings
 
 # How many items a table lists. The JSON output has all of them.
-_SHOWN: Final = 20
+_ITEMS_SHOWN: Final = 20
+# The column "first" shows up to three ids, or only one if together they would be longer than this.
 _FIRST_LENGTH_MAX: Final = 48
+# A progress line is printed after this many items.
 _PROGRESS_EVERY: Final = 50_000
 _RETRY_ADVICE: Final = "Some of it may have come back. Run the same command again: it brings back the rest"
 
 
 class ApplyMode(NamedTuple):
+    """The flags --yes, --dry-run, --keep-going and --remember."""
+
     yes: bool
     dry_run: bool
     keep_going: bool
@@ -53,7 +63,10 @@ class Scope(NamedTuple):
 
 
 def conclusion(exception: str, gaps: Sequence[str]) -> str:
-    """Return the sentence that ends a comparison in which nothing is missing."""
+    """Return the sentence that ends a comparison in which nothing is missing.
+
+    `exception` is a clause such as ", except the mistakes", or "". `gaps` are the warnings of `Scope`.
+    """
     if gaps:
         return f"Nothing that was compared is missing{exception}, but more may have been lost."
     return f"The new ledger has everything that the old one had{exception}."
@@ -64,8 +77,10 @@ class _Outcome(NamedTuple):
 
     # A plan of what is still missing.
     rest: PlanSummary
+    # The items that the new ledger refused during the replay.
     refused: Sequence[PlanItem] = ()
-    # What somebody changed just as an older change of the same thing came back.
+    # Things such as an account's limit that somebody changed during the replay, and that a replayed older change then
+    # overwrote.
     overridden: Sequence[Affected] = ()
 
     @property
@@ -83,15 +98,20 @@ class _Replayer:
         self._client = client
         self._choices = choices
         self._spool = spool
-        # The new ledger's status, and the end of its change feed, before the first plan.
+        # The new ledger's status, and the cursor at the end of its event feed, both from before the first plan. The
+        # cursor is "" if the ledger is not open yet.
         self.status = client.status()
-        self._end = client.changes_page("end").cursor if self.status.epoch.is_open else ""
-        cursor = self._end or f"@{self.status.ledger_time}"
-        self._newer = NewerDecisions(client, cursor, partial(compared.read_skips, client))
+        self._feed_end = client.changes_page("end").cursor if self.status.epoch.is_open else ""
+        # Watch for changes that others make from now on. "@TIME" is the cursor for a point in time.
+        cursor = self._feed_end or f"@{self.status.ledger_time}"
+        self._newer_decisions = NewerDecisions(client, cursor, partial(compared.read_skips, client))
 
     def make_first_plan(self, *, with_ids: bool) -> PlanSummary:
-        """Raises ConfigError if a name in --skip matches nothing."""
-        plan = summarize_plan(_counted("Planned", spool_plan(self._spool, self._make_plan())), with_ids=with_ids)
+        """Make the plan, save it in the spool file, and return its summary, which lists all ids if `with_ids` is set.
+
+        Raises ConfigError if a name in --skip matches nothing.
+        """
+        plan = summarize_plan(_with_progress("Planned", spool_plan(self._spool, self._make_plan())), with_ids=with_ids)
         if unknown := set(self._choices.skip) - self._choices.matched - {"*"}:
             names = ", ".join(sorted(unknown))
             raise ConfigError(f"--skip {names} matches nothing that is missing. Nothing was changed")
@@ -105,16 +125,17 @@ class _Replayer:
         """Bring back what is missing, and then plan once more to see what is left."""
         try:
             # Reuse the plan that the user saw only if the ledger has had no new event since. Otherwise plan again.
-            is_unchanged = self._client.changes_page("end").cursor == self._end
+            is_unchanged = self._client.changes_page("end").cursor == self._feed_end
+            # `replay_plan` may ask for a plan several times, and only the first call may get the saved one.
             unsent_plans = [read_spooled_plan(self._spool)] if is_unchanged else []
             refused = replay_plan(
-                lambda: _counted("Sent", unsent_plans.pop() if unsent_plans else self._make_plan()),
+                lambda: _with_progress("Sent", unsent_plans.pop() if unsent_plans else self._make_plan()),
                 self._client,
                 planned_at=self.status.ledger_time,
                 keeps_going=keeps_going,
-                try_approve=self._newer.try_approve,
+                try_approve=self._newer_decisions.try_approve,
             )
-            overridden = _report_overridden(self._newer)
+            overridden = _report_overridden(self._newer_decisions)
             return _Outcome(summarize_plan(self._make_plan(), with_ids=with_ids), refused, overridden)
         except (NotCommitted, OutcomeUnknown) as error:
             raise OutcomeUnknown(error.args[0], _RETRY_ADVICE) from error
@@ -123,7 +144,7 @@ class _Replayer:
             raise
 
     def _make_plan(self) -> Iterator[PlanItem]:
-        choices = replace(self._choices, skipped_before=self._newer.skips_for_plan())
+        choices = replace(self._choices, skipped_before=self._newer_decisions.skips_for_plan())
         return all_missing(self._old.ledger, self._old.replica.archive, self._client, choices)
 
 
@@ -141,7 +162,7 @@ def apply(
     replayer = _Replayer(old, client, choices, scope.compared, spool)
     plan = replayer.make_first_plan(with_ids=settings.is_json)
     if not settings.is_json:
-        emit(None, is_json=False, table=lambda: [*_tables(plan), *unapplied_tables(old.unapplied)])
+        emit(None, is_json=False, table=lambda: [*_plan_tables(plan), *unapplied_tables(old.unapplied)])
 
     outcome = _Outcome(rest=plan)
     is_sending = plan.count > 0 and not mode.dry_run
@@ -154,6 +175,7 @@ def apply(
     rest, refused, overridden = outcome
     is_good = outcome.is_reconciled and not scope.compared.open_elsewhere and not overridden
     code = ExitCode.OK if is_good else ExitCode.REFUSED
+    # Items of the first plan that now stay out because the new ledger has changed. They were not brought back.
     dropped = dropped_since(plan, rest, read_spooled_plan(spool))
     if is_sending:
         message = f"Brought back {plan.count - rest.count - dropped.count:,} of {plan.count:,}."
@@ -162,7 +184,9 @@ def apply(
     else:
         message = "Nothing was brought back."  # But the record of the loss may change.
     settings.mark_done(message, code)
-    state, about_loss = _record(client, scope.compared, choices.skip, mode, is_reconciled=outcome.is_reconciled)
+    loss_state, loss_notes = _update_loss_record(
+        client, scope.compared, choices.skip, mode, is_reconciled=outcome.is_reconciled
+    )
 
     value = {
         **_result_json(plan, rest, dropped, refused),
@@ -170,10 +194,10 @@ def apply(
         "unchecked": scope.gaps,
         "overridden": [change._asdict() for change in overridden],
         "is_good": is_good,
-        "loss_state": state,
+        "loss_state": loss_state,
     }
-    emit(value, is_json=settings.is_json, table=lambda: [*_changes_to(plan, rest, refused), message])
-    for line in (*_advice(rest, refused, mode, scope.gaps), *about_loss):
+    emit(value, is_json=settings.is_json, table=lambda: [*_unexpected_leftovers(plan, rest, refused), message])
+    for line in (*_advice(rest, refused, mode, scope.gaps), *loss_notes):
         say(line)
     if is_good and not replayer.status.epoch.is_admitted:
         say("When nothing else is to come back, let the gateways take writes: `raftpay admit`.")
@@ -196,15 +220,15 @@ def _report_overridden(newer: NewerDecisions) -> list[Affected]:
     return overridden
 
 
-def _changes_to(plan: PlanSummary, rest: PlanSummary, refused: Sequence[PlanItem]) -> Iterator[Table | str]:
+def _unexpected_leftovers(plan: PlanSummary, rest: PlanSummary, refused: Sequence[PlanItem]) -> Iterator[Table | str]:
     """List what has not come back although `plan` had promised it."""
-    yield from _listed("refused", refused)
+    yield from _item_table("refused", refused)
     for title, before, after in (("stays out", plan.omitted, rest.omitted), ("left to you", plan.left, rest.left)):
         shown = {tuple(item.ids) for item in before}
-        yield from _listed(title, [item for item in after if tuple(item.ids) not in shown])
+        yield from _item_table(title, [item for item in after if tuple(item.ids) not in shown])
 
 
-def _record(
+def _update_loss_record(
     client: Client, compared: ComparedLoss, skipped: Collection[str], mode: ApplyMode, *, is_reconciled: bool
 ) -> tuple[str | None, list[str]]:
     """Update the ledger's record of the data loss. Return its state (None if unrecorded) and notes for the operator."""
@@ -233,7 +257,8 @@ def _record(
     return loss.state, lines
 
 
-def _counted(verb: str, items: Iterator[PlanItem]) -> Iterator[PlanItem]:
+def _with_progress(verb: str, items: Iterator[PlanItem]) -> Iterator[PlanItem]:
+    """Pass the items through, and now and then print how many there have been, after the word `verb`."""
     for count, item in enumerate(items, 1):
         yield item
         if not count % _PROGRESS_EVERY:
@@ -257,7 +282,7 @@ def _items_json(items: Sequence[PlanItem]) -> list[dict[str, str]]:
     return [{"id": id_, "what": _describe(item), "why": item.why} for item in items for id_ in item.ids]
 
 
-def _tables(plan: PlanSummary) -> Iterator[Table | str]:
+def _plan_tables(plan: PlanSummary) -> Iterator[Table | str]:
     shown = table("to bring back", "number", "amount", "first", right=["number", "amount"])
     for kind, tally in plan.kinds.items():
         amounts = "\n".join(format_money(amount, currency) for currency, amount in tally.amounts.items() if amount)
@@ -266,18 +291,19 @@ def _tables(plan: PlanSummary) -> Iterator[Table | str]:
     yield shown if plan.count else "There is nothing to bring back."
     if REDATED in plan.kinds:
         yield f'"{REDATED}": their period has been closed since, or they reverse a payment that counts on a later day.'
-    yield from _listed("stays out", plan.omitted)
-    yield from _listed("left to you", plan.left)
+    yield from _item_table("stays out", plan.omitted)
+    yield from _item_table("left to you", plan.left)
 
 
-def _listed(title: str, items: Sequence[PlanItem]) -> Iterator[Table | str]:
+def _item_table(title: str, items: Sequence[PlanItem]) -> Iterator[Table | str]:
+    """Yield a table of the first items with the reason for each, or nothing if there are none."""
     if items:
         shown = table(title, "what", "why", whole=[title])
-        for item in items[:_SHOWN]:
+        for item in items[:_ITEMS_SHOWN]:
             shown.add_row(item.ids[0], _describe(item), item.why)
         yield shown
-    if len(items) > _SHOWN:
-        yield f"and {len(items) - _SHOWN:,} more: see --json"
+    if len(items) > _ITEMS_SHOWN:
+        yield f"and {len(items) - _ITEMS_SHOWN:,} more: see --json"
 
 
 def _describe(item: PlanItem) -> str:
@@ -299,6 +325,6 @@ def _advice(rest: PlanSummary, refused: Sequence[PlanItem], mode: ApplyMode, gap
     if rest.left:
         yield f"Decide on the {len(rest.left):,} left to you, and run this again with --include ID or --skip ID."
     if not (rest.count or rest.left):
-        but = f", except the {len(rest.omitted):,} that stay out" if rest.omitted else ""
-        yield conclusion(but, gaps)
+        exception = f", except the {len(rest.omitted):,} that stay out" if rest.omitted else ""
+        yield conclusion(exception, gaps)
     yield from gaps

@@ -12,15 +12,20 @@ from raftpay_cli.settings import CliSettings
 
 
 def waive(settings: CliSettings, bootstrap_id: int, reason: str, backup_urls: Sequence[str], *, yes: bool) -> int:
+    """Close the loss of the old cluster with this bootstrap id, after warning the operator. Return the exit code.
+
+    `reason` goes into the audit log. `backup_urls` are searched for entries that could still be reconciled. With `yes`,
+    the operator is not asked to confirm.
+    """
     with open_client(settings) as client:
         # Ask the leader, because a follower may not know yet that the ledger is open or the loss is closed.
         if not client.opening().epoch.is_open:
             raise Rejected("the ledger is not open: run `raftpay open` first. Nothing was changed")
         status = client.status(address=client.status().leader_address)
         losses = status.losses
-        loss = next((one for one in losses if one.bootstrap_id == bootstrap_id), None)
+        loss = next((recorded for recorded in losses if recorded.bootstrap_id == bootstrap_id), None)
         if loss is None:
-            known = ", ".join(f"{one.bootstrap_id:x} ({one.state})" for one in losses) or "none"
+            known = ", ".join(f"{recorded.bootstrap_id:x} ({recorded.state})" for recorded in losses) or "none"
             raise ConfigError(f"--waive: found {bootstrap_id:x}, but this ledger's losses are: {known}")
         message = f"This loss was {loss.state} already, by {loss.closed_by}; nothing was changed."
         if not loss.is_closed:

@@ -1,5 +1,10 @@
 """The `raftpay recover` commands, which start a new cluster from the surviving disks after a loss of quorum.
 
+A recovery has two steps, so that a person decides. `recover plan` picks the best surviving disk, compares it with the
+backup, and writes a plan file. The plan lists the *in-doubt* transfers: they are in that disk's log, but may never have
+been committed. `recover apply` then fills the new cluster's empty data directories. The work is done in
+raftpay.failover.quorum_loss; this module checks that it is safe, and advises the operator.
+
 The option --to-index, which stops before a log entry that cannot be applied, is shared with `raftpay reconcile`.
 """
 
@@ -29,9 +34,16 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, format_time, key_value_table, say, styled_word, table
 from raftpay_cli.recovery.backup import identity_option, try_cluster
 from raftpay_cli.recovery.in_place import check_directories, move_advice
-from raftpay_cli.recovery.restore import advice, check_none_runs, disarm_for, restored_facts, where_restored
+from raftpay_cli.recovery.restore import (
+    advice_after_restore,
+    check_none_runs,
+    disarm_for,
+    restored_facts,
+    where_restored,
+)
 from raftpay_cli.settings import CONFIG_NAME, CliSettings
 
+# How many of the requests that --to-index leaves out are listed in the table.
 _UNAPPLIED_SHOWN: Final = 20
 
 to_index_option: Final = click.option(
@@ -43,6 +55,7 @@ to_index_option: Final = click.option(
 
 
 def unapplied_tables(events: Sequence[LoggedEvent]) -> Iterator[Table | str]:
+    """Yield a table of the requests that --to-index has left out, or nothing if there are none."""
     if events:
         hint = ", all of them in --json" if len(events) > _UNAPPLIED_SHOWN else ""
         yield f"Left out by --to-index: {len(events):,}{hint}"
@@ -55,9 +68,10 @@ def unapplied_tables(events: Sequence[LoggedEvent]) -> Iterator[Table | str]:
         yield shown
 
 
+# The sizes of the blocks and segments of history. A rebuilt ledger must use the same sizes as the nodes.
 _SIZES: Final = WindowSizes()
 # How many in-doubt transfers the table lists. The plan file has all of them.
-_SHOWN: Final = 20
+_IN_DOUBT_SHOWN: Final = 20
 
 
 @click.group(cls=CliGroup)
@@ -117,22 +131,22 @@ def plan(
     Give all data directories that are left, or copies of them. Nothing in them is changed. To recover in place,
     first move them aside, such as n1 to n1-old: the plan records their paths, and `apply` needs empty directories.
     """
-    targets = [target for target in (url, _configured(settings)) if target]
+    targets = [target for target in (url, _configured_target(settings)) if target]
     if not rolled_back:
-        made = make_plan(directories, _SIZES, to_index=to_index, identity=identity, backup_urls=targets)
+        recovery_plan = make_plan(directories, _SIZES, to_index=to_index, identity=identity, backup_urls=targets)
     elif to_index is None:
-        made = make_rollback_plan(directories, _SIZES, identity=identity, backup_urls=targets)
+        recovery_plan = make_rollback_plan(directories, _SIZES, identity=identity, backup_urls=targets)
     else:
         raise click.UsageError("--rolled-back and --to-index exclude each other")
-    made = replace(made, backups=check_backups(made, targets, identity))
+    recovery_plan = replace(recovery_plan, backups=check_backups(recovery_plan, targets, identity))
     try:
         with out.open("xb") as file:
-            file.write(msgspec.json.format(msgspec.json.encode(made)))
+            file.write(msgspec.json.format(msgspec.json.encode(recovery_plan)))
     except OSError as error:
         raise ConfigError(f"{out} cannot be written: {error.strerror}. Name another file with --out") from error
     settings.mark_done(f"The plan is written to {out}.")
-    emit(msgspec.to_builtins(made), is_json=settings.is_json, table=lambda: _tables(made))
-    for line in _next_steps(settings, made, out, identity):
+    emit(msgspec.to_builtins(recovery_plan), is_json=settings.is_json, table=lambda: _plan_tables(recovery_plan))
+    for line in _next_steps(settings, recovery_plan, out, identity):
         say(line)
     return ExitCode.OK
 
@@ -151,39 +165,47 @@ def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | N
     while any node of the old cluster answers, if the old disks have changed since the plan was made, or if the backup
     may have payments that the disks lack.
     """
-    planned = read_plan(file)
+    recovery_plan = read_plan(file)
     config = settings.cluster()
     if settings.given_addresses:
         check_none_runs(settings.named_addresses())
-    old = {f"{name} of the old cluster": member.client for name, member in planned.found.members.items()}
-    check_none_runs(old | {node.name: node.client for node in config.nodes.values()})
-    check_directories(planned, file, config, identity)
-    targets = [url, *(check.target for check in planned.backups), _configured(settings)]
+    # `found` is the plan's survey of the surviving disks, which includes the old cluster's members.
+    old_nodes = {f"{name} of the old cluster": member.client for name, member in recovery_plan.found.members.items()}
+    check_none_runs(old_nodes | {node.name: node.client for node in config.nodes.values()})
+    check_directories(recovery_plan, file, config, identity)
+    targets = [url, *(check.target for check in recovery_plan.backups), _configured_target(settings)]
     _try_mark_ends(targets, config.cluster_id)
     # Check the backups again, because the old cluster may have backed up more since the plan was made.
-    checks = check_backups(planned, targets, identity)
+    checks = check_backups(recovery_plan, targets, identity)
     for check in obstacles(checks):
+        # Not even --ignore-backup overrides the record that another cluster has taken over.
         if check.reach is BackupReach.REPLACED or not ignore_backup:
-            raise Rejected(f"nothing was written. {_describe_check(check, planned)}")
-    _disarm_standbys(checks, config.cluster_id, planned.found.founding_id, ignore_backup=ignore_backup)
-    has_more = any(check.reach is BackupReach.FURTHER for check in obstacles(checks))
-    restored = execute_plan(planned, config, time.time_ns(), sizes=_SIZES, identity=identity, is_backup_ahead=has_more)
+            raise Rejected(f"nothing was written. {_describe_check(check, recovery_plan)}")
+    _disarm_standbys(checks, config.cluster_id, recovery_plan.found.founding_id, ignore_backup=ignore_backup)
+    is_ahead = any(check.reach is BackupReach.FURTHER for check in obstacles(checks))
+    restored = execute_plan(
+        recovery_plan, config, time.time_ns(), sizes=_SIZES, identity=identity, is_backup_ahead=is_ahead
+    )
     settings.mark_done(f"The ledger as of log entry {restored.index:,} is in the new directories.")
     emit(
         msgspec.to_builtins(restored),
         is_json=settings.is_json,
         table=lambda: [key_value_table(restored_facts(restored))],
     )
-    for line in filter(None, [planned.caution, *_notes_after_apply(checks, config), where_restored(config)]):
+    for line in filter(None, [recovery_plan.caution, *_notes_after_apply(checks, config), where_restored(config)]):
         say(line)
-    say(advice(restored, is_restored=True))
-    for line in _reconcile_steps(planned, identity):
+    say(advice_after_restore(restored, is_restored=True))
+    for line in _reconcile_steps(recovery_plan, identity):
         say(line)
     return ExitCode.OK
 
 
 def _try_mark_ends(targets: Sequence[str | None], cluster_id: str) -> None:
-    """Write the end markers in each target that can be reached. Only with them does a listing prove an absence."""
+    """Write the end markers into each backup target that can be reached.
+
+    An end marker is an empty object that sorts last in its folder. A bucket's listing can end early, so only a listing
+    that shows the marker proves that the backup has nothing more. Backups of early releases have no markers.
+    """
     for target in dict.fromkeys(filter(None, targets)):
         with suppress(ConfigError, StorageError):
             open_backups(target, None).try_mark_all_ends(cluster_id)
@@ -203,13 +225,13 @@ def _disarm_standbys(checks: Sequence[BackupCheck], cluster_id: str, bootstrap_i
             disarm_for("raftpay recover", check.target, cluster_id, bootstrap_id, override=override)
 
 
-def _configured(settings: CliSettings) -> str | None:
+def _configured_target(settings: CliSettings) -> str | None:
     """Return the backup target named in the cluster file, or None."""
     config = try_cluster(settings)
     return None if config is None or config.backup is None else config.backup.target
 
 
-def _describe_check(check: BackupCheck, made: RecoveryPlan) -> str:
+def _describe_check(check: BackupCheck, recovery_plan: RecoveryPlan) -> str:
     """Explain to the operator why a backup target blocks the recovery, and what to do about it."""
     restore = shlex.join(["raftpay", "restore", "--from", check.target])
     match check.reach:
@@ -224,7 +246,7 @@ def _describe_check(check: BackupCheck, made: RecoveryPlan) -> str:
             return (
                 f"The backup at {check.target} says that {check.found}. Recovering these disks would make a second "
                 "ledger. Use that cluster, or restore its backup. `raftpay reconcile --old "
-                f"{shlex.quote(made.found.best.path)}` lists what it lacks."
+                f"{shlex.quote(recovery_plan.found.best.path)}` lists what it lacks."
             )
         case BackupReach.UNKNOWN:
             return (
@@ -232,47 +254,52 @@ def _describe_check(check: BackupCheck, made: RecoveryPlan) -> str:
                 f"them: {check.found}. Put that right and try again. If the backup is permanently lost, apply the plan "
                 "with --ignore-backup."
             )
+    # The remaining obstacle is BackupReach.ABSENT.
     return (
         f"The backup target {check.target} has no backup of this cluster. Mount it, or name the old one with --from. "
         "If there is no backup, apply the plan with --ignore-backup."
     )
 
 
-def _next_steps(settings: CliSettings, made: RecoveryPlan, out: Path, identity: Path | None) -> Iterator[str]:
-    if made.history_source:
+def _next_steps(settings: CliSettings, recovery_plan: RecoveryPlan, out: Path, identity: Path | None) -> Iterator[str]:
+    """Yield what the operator must know after `recover plan`: warnings, the possible loss, and the next command.
+
+    If a backup blocks the recovery, the advice ends with that.
+    """
+    if recovery_plan.history_source:
         yield (
-            f"The best disk lacks some history. The new nodes will fetch it from {made.history_source}. If that is "
-            "encrypted, they keep the key of --identity until they have it all."
+            f"The best disk lacks some history. The new nodes will fetch it from {recovery_plan.history_source}. If "
+            "that is encrypted, they keep the key of --identity until they have it all."
         )
-    if made.caution:
-        yield made.caution
-    if made.unseen_side:
+    if recovery_plan.caution:
+        yield recovery_plan.caution
+    if recovery_plan.unseen_side:
         yield (
-            f"These disks have forked from those of {', '.join(made.unseen_side)}. If you have any of those, plan "
-            "again with --rolled-back and all directories. Otherwise readers of events must undo and read again all "
-            "events since the last recovery, or since the ledger began."
+            f"These disks have forked from those of {', '.join(recovery_plan.unseen_side)}. If you have any of "
+            "those, plan again with --rolled-back and all directories. Otherwise readers of events must undo and read "
+            "again all events since the last recovery, or since the ledger began."
         )
-    if blocking := obstacles(made.backups):
-        yield from (_describe_check(check, made) for check in blocking)
+    if blocking := obstacles(recovery_plan.backups):
+        yield from (_describe_check(check, recovery_plan) for check in blocking)
         return
-    for check in made.backups:
+    for check in recovery_plan.backups:
         if check.reach is BackupReach.SOURCE:
             yield f"The recovery starts from the backup at {check.target}: {check.found}."
         else:
             yield f"The backup target {check.target} adds nothing to these disks: {check.found}."
-    if not made.backups:
+    if not recovery_plan.backups:
         yield "No backup was compared with these disks. If the cluster had one, plan again with --from URL."
-    yield _describe_loss(made)
-    if made.unapplied:
+    yield _describe_loss(recovery_plan)
+    if recovery_plan.unapplied:
         yield (
-            f"Whoever sent entry {made.unapplied[0].index} will send it again, and may stop the new cluster too. Stop "
-            "that program, or revoke its access before `raftpay open`."
+            f"Whoever sent entry {recovery_plan.unapplied[0].index} will send it again, and may stop the new "
+            "cluster too. Stop that program, or revoke its access before `raftpay open`."
         )
     key = f" --identity {shlex.quote(str(identity))}" if identity else ""
     apply_with = f"raftpay recover apply {shlex.quote(str(out))} --config"
     stop = "If you accept that, make sure that every old node is permanently stopped"
     config = try_cluster(settings)
-    if config is not None and (moves := move_advice(made, out, config, identity)):
+    if config is not None and (moves := move_advice(recovery_plan, out, config, identity)):
         yield f"{stop}. To recover into the directories of another cluster file, run `{apply_with} FILE{key}`."
         yield moves
         return
@@ -280,61 +307,63 @@ def _next_steps(settings: CliSettings, made: RecoveryPlan, out: Path, identity: 
     yield f"{stop}, then run `{apply_with} {path}{key}` with the file of the new cluster."
 
 
-def _reconcile_steps(made: RecoveryPlan, identity: Path | None) -> Iterator[str]:
-    if made.others:
+def _reconcile_steps(recovery_plan: RecoveryPlan, identity: Path | None) -> Iterator[str]:
+    """Yield a `raftpay reconcile` command for each other group of disks that may have further payments."""
+    if recovery_plan.others:
         yield "Once the ledger is open, bring back what only other disks have:"
     key = [] if identity is None else ["--identity", str(identity)]
-    for side in made.others:
+    for side in recovery_plan.others:
         olds = [word for disk in side.survivors for word in ("--old", disk.path)]
         yield f"  {shlex.join(['raftpay', 'reconcile', *olds, *key, '--apply'])}"
 
 
 def _notes_after_apply(checks: Sequence[BackupCheck], config: ClusterConfig) -> Iterator[str]:
-    own = None if config.backup is None else config.backup.target
+    """Yield warnings about backups that were not compared or were ignored, and about an unfenced old cluster."""
+    own_target = None if config.backup is None else config.backup.target
     if not checks:
         yield "No backup was compared with the old disks. If there is one, it may have more payments."
     for check in obstacles(checks):
         if check.reach is not BackupReach.ABSENT:
             command = shlex.join(["raftpay", "reconcile", "--old", check.target, "--no-mistake", "--csv", "lost.csv"])
             yield f"The backup at {check.target} was ignored. Once the nodes run, `{command}` lists what only it has."
-    if not any(check.target == own and check.reach is not BackupReach.ABSENT for check in checks):
+    if not any(check.target == own_target and check.reach is not BackupReach.ABSENT for check in checks):
         yield (
             f"{config.path} does not name a backup target of the old cluster, so `raftpay open` cannot fence it. Never "
             "start the old nodes again, and never restore their backup: that would make a second ledger."
         )
 
 
-def _tables(made: RecoveryPlan) -> Iterator[Table | str]:
+def _plan_tables(recovery_plan: RecoveryPlan) -> Iterator[Table | str]:
     numbers = ["last entry", "of term", "committed up to"]
     disks = table("node", "directory", *numbers, "", right=numbers, whole=["node"])
-    for disk in made.disks:
+    for disk in recovery_plan.disks:
         cells = (disk.last_index, disk.last_term, disk.committed_index)
-        verdict = styled_word("ok") if disk == made.found.best and not made.backup_source else ""
+        verdict = styled_word("ok") if disk == recovery_plan.found.best and not recovery_plan.backup_source else ""
         disks.add_row(disk.node, disk.path, *(f"{cell:,}" for cell in cells), verdict)
     yield disks
-    yield from unapplied_tables(made.unapplied)
-    if made.doubtful:
-        yield f"{len(made.doubtful):,} transfers in doubt"
+    yield from unapplied_tables(recovery_plan.unapplied)
+    if recovery_plan.doubtful:
+        yield f"{len(recovery_plan.doubtful):,} transfers in doubt"
         shown = table("id", "from", "to", "amount", "time", right=["amount"])
-        use_units(made.units.copy)
-        for record in made.doubtful[:_SHOWN]:
+        use_units(recovery_plan.units.copy)
+        for record in recovery_plan.doubtful[:_IN_DOUBT_SHOWN]:
             amount = format_money(record.amount, record.currency)
             shown.add_row(record.id, record.debit_account, record.credit_account, amount, format_time(record.timestamp))
         yield shown
 
 
-def _describe_loss(made: RecoveryPlan) -> str:
+def _describe_loss(recovery_plan: RecoveryPlan) -> str:
     """Explain which acknowledged payments the recovered ledger may lack, and what to do about in-doubt transfers."""
-    if made.is_rolled_back:
+    if recovery_plan.is_rolled_back:
         lost = (
             "Payments that are on none of these disks and in no backup stay missing. Their senders must repeat them "
             "under the same ids, as in docs/recover/after-a-loss.md."
         )
-    elif made.complete_until:
+    elif recovery_plan.complete_until:
         lost = (
             "The recovered ledger will have every payment that the old one had at "
-            f"{format_time(made.complete_until)}. Later ones may be missing: `raftpay reconcile` brings them back from "
-            "other old disks. Without those, their senders must repeat them under the same ids, as in "
+            f"{format_time(recovery_plan.complete_until)}. Later ones may be missing: `raftpay reconcile` brings "
+            "them back from other old disks. Without those, their senders must repeat them under the same ids, as in "
             "docs/recover/after-a-loss.md."
         )
     else:
@@ -343,7 +372,7 @@ def _describe_loss(made: RecoveryPlan) -> str:
             "missing: `raftpay reconcile` brings it back from other old disks. Without those, its sender must repeat "
             "it under the same id, as in docs/recover/after-a-loss.md."
         )
-    if not made.doubtful:
+    if not recovery_plan.doubtful:
         return lost
     return (
         f"{lost}\nThe in-doubt transfers will be in the recovered ledger, though they may never have been committed. "

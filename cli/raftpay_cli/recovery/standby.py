@@ -1,6 +1,9 @@
 """The `raftpay standby` commands, which monitor a standby cluster and control switchover, failover and failback.
 
-A standby is a second cluster that follows the continuous backup of the primary.
+A standby is a second cluster that follows the continuous backup of the primary. `switch` lets it take over from a
+running primary without a loss, and `promote` from a lost one. `arm` lets it promote itself once the primary has been
+*silent*, which means that it has backed up nothing, for a given time. `rejoin` is the failback: it turns a replaced
+cluster into the standby of the *live* ledger, the one that takes payments now.
 """
 
 import time
@@ -64,6 +67,7 @@ def rejoin(settings: CliSettings, identity: Path | None, is_lazy: bool) -> int:
         code = ExitCode.DONE_BEFORE
         message = "This is the standby of the live ledger already; nothing was changed."
     else:
+        # Empty bytes stand for no key file.
         states = cluster.rejoin(states, b"" if identity is None else identity.read_bytes(), say, is_lazy=is_lazy)
         code = settings.mark_done("This cluster is the standby of the live ledger.")
         cluster.wait_following()
@@ -103,8 +107,12 @@ standby.add_command(rejoin)
 @pass_settings
 def show_status(settings: CliSettings) -> int:
     """Show how far the standby has followed. Exits with 3 if it is stalled."""
-    following = _following(_leader(settings))
-    emit(msgspec.to_builtins(following), is_json=settings.is_json, table=lambda: [key_value_table(_facts(following))])
+    following = _require_following(_wait_for_leader(settings))
+    emit(
+        msgspec.to_builtins(following),
+        is_json=settings.is_json,
+        table=lambda: [key_value_table(_following_facts(following))],
+    )
     return ExitCode.NODE_FAILED if following.problem else ExitCode.OK
 
 
@@ -118,7 +126,7 @@ def switch(settings: CliSettings, yes: bool) -> int:
     for about a second. Both clusters must reach the backup target. The switch is refused if the standby lags too far
     behind.
     """
-    return _take_over(settings, is_switch=True, accepts_loss=False, is_decided=yes)
+    return _take_over(settings, is_switch=True, accepts_loss=False, skips_confirmation=yes)
 
 
 @standby.command()
@@ -140,7 +148,7 @@ def promote(settings: CliSettings, accept_loss: bool) -> int:
             "payments that were not backed up will be missing: see `raftpay standby status`, then add --accept-loss. "
             "If the other cluster runs, use `raftpay standby switch`"
         )
-    return _take_over(settings, is_switch=False, accepts_loss=accept_loss, is_decided=True)
+    return _take_over(settings, is_switch=False, accepts_loss=accept_loss, skips_confirmation=True)
 
 
 @standby.command()
@@ -188,37 +196,52 @@ def _ask_if_synchronous(settings: CliSettings) -> bool:
     """Return whether the primary's backup is synchronous. Wait until the deadline for a new standby to learn that."""
     end_s = time.monotonic() + settings.deadline_s
     try:
-        while not (leader := _leader(settings)).is_synchronous and leader.following and time.monotonic() < end_s:
+        while (
+            not (leader := _wait_for_leader(settings)).is_synchronous and leader.following and time.monotonic() < end_s
+        ):
             time.sleep(0.2)
     except ConfigError:
         return False
     except NotCommitted as error:
-        # Scripts know this refusal by the exit code of a usage error.
+        # Raise a usage error, because scripts expect its exit code when a command lacks a synchronous backup.
         raise click.UsageError(f"cannot tell whether the backup is synchronous, because {error}") from None
     return leader.is_synchronous
 
 
 def _set_arming(settings: CliSettings, silence_s: float | None, *, admits: bool) -> int:
-    _following(_leader(settings))
+    """Arm the standby to promote itself after `silence_s` seconds of silence, or disarm it if that is None.
+
+    With `admits`, gateways may write right after such a promotion, without `raftpay admit`.
+    """
+    _require_following(_wait_for_leader(settings))  # This raises unless the cluster is a standby.
     with open_client(settings) as client:
         client.arm_standby(silence_s, admits=admits)
     settings.mark_done(f"This standby is {'armed' if silence_s else 'disarmed'}.")
-    following = _following(_leader(settings))
-    emit(msgspec.to_builtins(following), is_json=settings.is_json, table=lambda: [key_value_table(_facts(following))])
+    following = _require_following(_wait_for_leader(settings))
+    emit(
+        msgspec.to_builtins(following),
+        is_json=settings.is_json,
+        table=lambda: [key_value_table(_following_facts(following))],
+    )
     if silence_s:
         say("Run `raftpay maintenance` before you stop the primary, or this standby takes over.")
     return ExitCode.OK
 
 
-def _take_over(settings: CliSettings, *, is_switch: bool, accepts_loss: bool, is_decided: bool) -> int:
-    before = _leader(settings)
-    if _has_taken_over(settings, before):
+def _take_over(settings: CliSettings, *, is_switch: bool, accepts_loss: bool, skips_confirmation: bool) -> int:
+    """Let this standby take over, and tell the operator whether payments may be missing. Return the exit code.
+
+    `is_switch` is True for `standby switch`, and False for `standby promote`. `accepts_loss` lets the standby open
+    without the payments that the primary has not backed up.
+    """
+    leader = _wait_for_leader(settings)
+    if _has_taken_over(settings, leader):
         say("This cluster has taken over already; nothing was changed.")
         return ExitCode.DONE_BEFORE
-    is_recovered = accepts_loss and _is_recovered(settings, before)
+    is_recovered = accepts_loss and _is_recovered_standby(settings, leader)
     if not is_recovered:
-        say(_consequence(before, accepts_loss=accepts_loss))
-    if not is_decided and not is_confirmed("Go on?"):
+        say(_takeover_warning(leader, accepts_loss=accepts_loss))
+    if not skips_confirmation and not is_confirmed("Go on?"):
         say("Nothing was changed.")
         return ExitCode.NOT_COMMITTED
     with open_client(settings) as client:
@@ -238,7 +261,7 @@ def _take_over(settings: CliSettings, *, is_switch: bool, accepts_loss: bool, is
             f"This cluster has taken over. {warning} If disks of the lost cluster can be read, "
             "`raftpay reconcile --old DIR --apply` brings them back."
         )
-    if epoch.is_admitted is False:
+    if epoch.is_admitted is False:  # None means that an older release is involved, which does not report this.
         say("Gateways refuse writes until `raftpay admit`.")
     return ExitCode.OK
 
@@ -249,12 +272,13 @@ def _has_taken_over(settings: CliSettings, leader: NodeStatus) -> bool:
     was_restored = epoch.number > 1
     if not epoch.is_open or not was_restored or epoch.is_copy:
         return False
-    # Recognize a former standby by its [standby] section or, after `standby rejoin`, by an inherited lineage id.
+    # A former standby normally has a section [standby] in its file. One that `standby rejoin` has made may not, and is
+    # recognized by a lineage that differs from its own bootstrap id.
     has_inherited_lineage = epoch.lineage != leader.founding_id
     return has_inherited_lineage or settings.cluster().standby is not None
 
 
-def _is_recovered(settings: CliSettings, leader: NodeStatus) -> bool:
+def _is_recovered_standby(settings: CliSettings, leader: NodeStatus) -> bool:
     """Return whether this is a standby that `raftpay recover` has rebuilt. It follows nothing, but can be promoted."""
     epoch = leader.epoch
     is_unopened = not (epoch.is_open or epoch.is_copy or epoch.is_ended)
@@ -264,9 +288,9 @@ def _is_recovered(settings: CliSettings, leader: NodeStatus) -> bool:
     return has_cluster_file and settings.cluster().standby is not None
 
 
-def _consequence(leader: NodeStatus, *, accepts_loss: bool) -> str:
+def _takeover_warning(leader: NodeStatus, *, accepts_loss: bool) -> str:
     """Return the warning that names the primary cluster, which a takeover closes permanently."""
-    following = _following(leader)
+    following = _require_following(leader)
     last = f", last {format_duration(max(0, time.time() - following.time / 1e9))} ago" if following.time else ""
     message = (
         f"This closes another cluster permanently: {leader.cluster_id}, bootstrap id {leader.epoch.origin_id:x}, "
@@ -286,7 +310,7 @@ def _epoch_facts(epoch: EpochInfo) -> Iterator[tuple[str, str]]:
     yield "ledger time", format_time(epoch.time)
 
 
-def _leader(settings: CliSettings) -> NodeStatus:
+def _wait_for_leader(settings: CliSettings) -> NodeStatus:
     """Return the leader's status, waiting until the deadline in case nodes are starting or holding an election."""
     end_s = time.monotonic() + settings.deadline_s
     while (leader := settings.view(timeout_s=ANSWER_TIMEOUT_S).leader) is None:
@@ -296,7 +320,7 @@ def _leader(settings: CliSettings) -> NodeStatus:
     return leader
 
 
-def _following(leader: NodeStatus) -> FollowingInfo:
+def _require_following(leader: NodeStatus) -> FollowingInfo:
     """Return how far the standby has followed the primary. Raises Rejected if the cluster is not a standby."""
     if leader.following is None and leader.epoch.is_ended:
         raise Rejected(
@@ -311,7 +335,7 @@ def _following(leader: NodeStatus) -> FollowingInfo:
     return leader.following
 
 
-def _facts(following: FollowingInfo) -> Iterator[tuple[str, str]]:
+def _following_facts(following: FollowingInfo) -> Iterator[tuple[str, str]]:
     yield "follows", following.source
     yield "last log entry", f"{following.index:,}"
     if following.time:

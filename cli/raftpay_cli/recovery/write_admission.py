@@ -21,6 +21,7 @@ from raftpay_cli.recovery.missing_payments import UNLESS_TARGET_WAS_ABANDONED, l
 from raftpay_cli.recovery.standby import DEADLINE_S_MIN
 from raftpay_cli.settings import CliSettings
 
+# How many ids of overdue holds are listed.
 _DUE_SHOWN = 20
 
 
@@ -41,68 +42,81 @@ def open(settings: CliSettings, yes: bool, replaces: str | None) -> int:
     seconds. If its hosts do not confirm that its nodes are down, you must also name it with --replace. Requires the
     role admin, and is recorded in the ledger.
     """
-    named = None if replaces is None else parse_bootstrap_id(replaces)
+    replaced_id = None if replaces is None else parse_bootstrap_id(replaces)
     with open_client(settings) as client:
-        found = client.opening()
-        emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [key_value_table(_facts(found))])
-        if found.epoch.is_open:
+        preview = client.opening()
+        emit(
+            msgspec.to_builtins(preview),
+            is_json=settings.is_json,
+            table=lambda: [key_value_table(_preview_facts(preview))],
+        )
+        if preview.epoch.is_open:
             say("The ledger is open already; nothing was changed.")
             return ExitCode.DONE_BEFORE
-        say(_consequence(found))
+        say(_describe_consequence(preview))
         if not yes and not is_confirmed("Open the ledger?"):
             say("Nothing was changed.")
             return ExitCode.NOT_COMMITTED
-        client.open_books(replaces=named, deadline_s=max(settings.deadline_s, DEADLINE_S_MIN))
+        client.open_books(replaces=replaced_id, deadline_s=max(settings.deadline_s, DEADLINE_S_MIN))
         settings.mark_done("The ledger is open.")
         opened = client.opening().epoch
         warning = loss_warning(opened, newest_status(settings, client))
     say("The ledger is open.")
     if warning is not None:
         say(warning)
-    elif opened.lineage != found.epoch.lineage:
+    elif opened.lineage != preview.epoch.lineage:
+        # The restore had assumed a loss, and the opening has taken that back.
         say("Its backup was synchronous, and nothing is missing. Give all programs the addresses of its nodes.")
         say(UNLESS_TARGET_WAS_ABANDONED)
     if not opened.is_admitted:
-        first = "" if found.epoch.is_copy else " First bring back what was lost: `raftpay reconcile --old DIR --apply`."
+        first = (
+            "" if preview.epoch.is_copy else " First bring back what was lost: `raftpay reconcile --old DIR --apply`."
+        )
         say(f"Gateways refuse writes until you run `raftpay admit`.{first}")
     return ExitCode.OK
 
 
-def _consequence(found: Opening) -> str:
+def _describe_consequence(preview: Opening) -> str:
     """Describe what opening this ledger does to the cluster that it was restored from."""
-    other = found.predecessor
-    if found.epoch.is_copy:
+    predecessor = preview.predecessor
+    if preview.epoch.is_copy:
         return "This is a test copy: opening it affects no other cluster."
-    by_hand = (
+    stop_advice = (
         "Stop its nodes permanently, and those of any cluster that has taken over from it, "
         "or there will be two ledgers."
     )
-    if other is None or not (other.time or other.is_fenced):
-        bootstrap_id = found.epoch.origin_id if other is None else other.founding_id
-        why = "this cluster has no [backup] target" if other is None else "it does not back up to this target"
+    # Opening stops the old cluster only through the backup target. `time` is that cluster's last backup there, or 0,
+    # and `is_fenced` says that it watches the target for a successor.
+    if predecessor is None or not (predecessor.time or predecessor.is_fenced):
+        bootstrap_id = preview.epoch.origin_id if predecessor is None else predecessor.founding_id
+        why = "this cluster has no [backup] target" if predecessor is None else "it does not back up to this target"
         which = f"the cluster that had this ledger (bootstrap id {bootstrap_id:x})"
-        return f"Warning: opening cannot stop {which}: {why}. {by_hand}"
-    nodes = "".join(f", {name} at {address}" for name, address in other.nodes.items())
-    last = f"Its last backup was {format_duration(max(0, time.time() - other.time / 1e9))} ago. " if other.time else ""
+        return f"Warning: opening cannot stop {which}: {why}. {stop_advice}"
+    nodes = "".join(f", {name} at {address}" for name, address in predecessor.nodes.items())
+    last = (
+        f"Its last backup was {format_duration(max(0, time.time() - predecessor.time / 1e9))} ago. "
+        if predecessor.time
+        else ""
+    )
     return (
-        f"Opening closes the other cluster permanently: bootstrap id {other.founding_id:x}{nodes}. {last}"
+        f"Opening closes the other cluster permanently: bootstrap id {predecessor.founding_id:x}{nodes}. {last}"
         "For a test, use `raftpay restore --copy` instead."
-        + ("" if other.is_fenced else f" It may not watch this target, though. {by_hand}")
+        + ("" if predecessor.is_fenced else f" It may not watch this target, though. {stop_advice}")
     )
 
 
-def _facts(found: Opening) -> Iterator[tuple[str, str]]:
-    epoch = found.epoch
+def _preview_facts(preview: Opening) -> Iterator[tuple[str, str]]:
+    epoch = preview.epoch
     yield "epoch", f"{epoch.number}"
     if epoch.time:
         age_s = time.time() - epoch.time / 1e9
         yield "ledger time", f"{format_time(epoch.time)}, {format_duration(age_s)} ago"
         yield "", "payments acknowledged after it are missing, unless they were sent again"
     if not epoch.is_open:
-        yield "holds that expire at once", f"{found.due_count:,}"
-        if found.due:
-            more = f" and {found.due_count - _DUE_SHOWN:,} more" if found.due_count > _DUE_SHOWN else ""
-            yield "", ", ".join(found.due[:_DUE_SHOWN]) + more
+        yield "holds that expire at once", f"{preview.due_count:,}"
+        if preview.due:
+            more = f" and {preview.due_count - _DUE_SHOWN:,} more" if preview.due_count > _DUE_SHOWN else ""
+            yield "", ", ".join(preview.due[:_DUE_SHOWN]) + more
 
 
 @click.command(cls=CliCommand)
@@ -135,7 +149,8 @@ def admit(settings: CliSettings, yes: bool) -> int:
 def _admission_warning(epoch: EpochInfo, status: NodeStatus) -> str:
     if epoch.is_copy:
         return "This is a test copy: gateways that are connected to it will accept payments that are not real."
-    # The epoch's own time is later than that of the loss if another recovery or a switchover has followed.
+    # Take the time of the earliest open loss, or else of the latest loss. The epoch's own time is only a fallback,
+    # because it is too late if another recovery or a switchover has followed the loss.
     since = first_concerning(status.losses, None)
     if since is None:
         since = epoch.time
