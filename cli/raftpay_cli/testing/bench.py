@@ -1,4 +1,8 @@
-"""The `raftpay bench` commands, which run the benchmarks of raftpay_lab.bench, and print or compare their results."""
+"""The `raftpay bench` commands, which run the benchmarks of raftpay_lab.bench, and print or compare their results.
+
+A *load* is a named pattern of requests, such as `bulk` or `wallet`. A benchmark runs several loads in turn against the
+user's own cluster, and its result has one *run* for each. A *payer* is one of a load's concurrent callers.
+"""
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
@@ -31,25 +35,25 @@ from raftpay_lab.drills.load import LoadTarget, run_load
 
 
 def _result_tables(result: BenchResult) -> Iterator[Table | Text | str]:
-    yield _latencies(result)
+    yield _latency_table(result)
     yield ""
-    yield _costs(result)
+    yield _cost_table(result)
     for run in result.runs:
         for remark in remarks_on(run):
             yield Text(f"{run.title}: {remark}", style="yellow")
 
 
-def _latencies(result: BenchResult) -> Table:
+def _latency_table(result: BenchResult) -> Table:
     columns = ["per second", "p50 ms", "p90 ms", "p99 ms", "p99.9 ms", "max ms"]
     shown = table("load", *columns, right=columns)
     for run in result.runs:
         latency = run.latency_ms
         percentiles = (latency.p50, latency.p90, latency.p99, latency.p999, latency.max)
-        shown.add_row(run.title, f"{run.done_per_s:,.0f}", *map(_digits, percentiles))
+        shown.add_row(run.title, f"{run.done_per_s:,.0f}", *map(_format_figure, percentiles))
     return shown
 
 
-def _costs(result: BenchResult) -> Table:
+def _cost_table(result: BenchResult) -> Table:
     """Return a table of the CPU time and bytes used per transfer or account read, including the warm-up."""
     columns = ["leader\nCPU µs", "followers\nCPU µs", "bench\nCPU µs", "sent\nbytes", "written\nbytes"]
     shown = table("for each transfer or read", *columns, right=columns)
@@ -57,22 +61,25 @@ def _costs(result: BenchResult) -> Table:
         leaders = [node for node in run.nodes if node.is_leader]
         followers = [node for node in run.nodes if not node.is_leader]
         cells = (
-            _mean(run, leaders, lambda node: node.processor_s * 1e6),
-            _mean(run, followers, lambda node: node.processor_s * 1e6),
+            _mean_per_transfer(run, leaders, lambda node: node.processor_s * 1e6),
+            _mean_per_transfer(run, followers, lambda node: node.processor_s * 1e6),
             run.client_processor_s * 1e6 / run.done_in_all if run.done_in_all else None,
-            _mean(run, leaders, lambda node: node.sent_bytes),
-            _mean(run, run.nodes, lambda node: node.written_bytes),
+            _mean_per_transfer(run, leaders, lambda node: node.sent_bytes),
+            _mean_per_transfer(run, run.nodes, lambda node: node.written_bytes),
         )
-        shown.add_row(run.title, *map(_digits, cells))
+        shown.add_row(run.title, *map(_format_figure, cells))
     return shown
 
 
-def _mean(run: LoadResult, nodes: Sequence[NodeUse], used: Callable[[NodeUse], float]) -> float | None:
+def _mean_per_transfer(run: LoadResult, nodes: Sequence[NodeUse], used: Callable[[NodeUse], float]) -> float | None:
     """Return the mean use of a resource per transfer on these nodes, or None if there are no nodes or transfers."""
     return sum(map(used, nodes)) / len(nodes) / run.done_in_all if nodes and run.done_in_all else None
 
 
-def _comparison_tables(changes: Sequence[RunDifference], others: Sequence[str]) -> Iterator[Table | Text | str]:
+def _comparison_tables(
+    changes: Sequence[RunDifference], differing_settings: Sequence[str]
+) -> Iterator[Table | Text | str]:
+    """Yield the table of `bench compare`. Its column "chance" has the largest change that noise can explain."""
     numbers = ["before", "after", "change", "chance"]
     shown = table("load", "figure", *numbers, "", right=numbers, whole=["load", "figure"])
     for difference in changes:
@@ -86,18 +93,18 @@ def _comparison_tables(changes: Sequence[RunDifference], others: Sequence[str]) 
         shown.add_row(
             difference.load,
             difference.figure,
-            _digits(difference.before),
-            _digits(difference.after),
+            _format_figure(difference.before),
+            _format_figure(difference.after),
             f"{difference.change:+.0%}",
             chance,
             verdict,
         )
     yield shown
-    if others:
-        yield Text(f"Not measured alike: {'; '.join(others)}.", style="yellow")
+    if differing_settings:
+        yield Text(f"Not measured alike: {'; '.join(differing_settings)}.", style="yellow")
 
 
-def _digits(value: float | None) -> str:
+def _format_figure(value: float | None) -> str:
     """Format a measurement with about three significant digits, or as "-" if it is missing."""
     if value is None:
         return "-"
@@ -115,6 +122,8 @@ _TRANSFER_BYTES: Final = 100
 
 
 class BenchGroup(DefaultCommandGroup):
+    """The group `bench`, which runs its subcommand `run` even if it gets no arguments at all."""
+
     default_command = "run"
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -206,23 +215,24 @@ def run(
         _check_rate(rate, chosen)
     if out is not None:
         check_writable(out)
-    place = LoadTarget(settings.addresses(), settings.certificate(), settings.deadline_s)
+    target = LoadTarget(settings.addresses(), settings.certificate(), settings.deadline_s)
     paying_s = seconds * sum(not load.is_reading for load in chosen)
-    extra = len(SHAPE_ACCOUNTS) if any(load.has_merchants for load in chosen) else 0
-    say(_warning(run_load(_status(place)), accounts + extra, paying_s, rate))
+    extra_accounts = len(SHAPE_ACCOUNTS) if any(load.has_merchants for load in chosen) else 0
+    say(_describe_impact(run_load(_fetch_status(target)), accounts + extra_accounts, paying_s, rate))
     if not yes and not is_confirmed("Load this cluster?"):
         say("Nothing was sent.")
         return ExitCode.NOT_COMMITTED
     runner = Bench(
-        place,
+        target,
         chosen,
         accounts=accounts,
         seconds=seconds,
         per_s=rate,
         on_load=lambda load: say(f"{load} …"),
+        # Skip a default load that the cluster rejects. For a load that the user has named, that is an error.
         on_rejected=None if loads else lambda load, error: say(f"{load.name} is skipped: {error}"),
     )
-    result = run_load(_run(runner), is_paced=rate is not None)
+    result = run_load(_run_until_interrupted(runner), is_paced=rate is not None)
     verdict = ExitCode.REFUSED if any(measured.wrong_results for measured in result.runs) else ExitCode.OK
     code = settings.mark_done(_leftover_message(result), ExitCode.INTERRUPTED if result.is_stopped else verdict)
     emit(msgspec.to_builtins(result, str_keys=True), is_json=settings.is_json, table=lambda: _result_tables(result))
@@ -235,9 +245,11 @@ def run(
 def _chosen_loads(
     settings: CliSettings, names: Sequence[str], *, batch: int | None, payers: int | None, gateway: str | None
 ) -> list[Load]:
+    """Return the named loads, or all but wallet if none is named. Wallet is also run over HTTP if possible."""
+    # Wallet is the only valid name that is not in LOADS.
     chosen = [resized(LOADS.get(name, WALLET), batch, payers) for name in names or LOADS]
     if WALLET.name in names:
-        chosen += _over_http(settings, resized(WALLET, batch, payers), gateway)
+        chosen += _http_variant(settings, resized(WALLET, batch, payers), gateway)
     elif gateway is not None:
         raise click.UsageError("--gateway: only the load wallet runs over HTTP; name it")
     return chosen
@@ -262,42 +274,42 @@ def compare(settings: CliSettings, before: Path, after: Path) -> int:
     old = read_result(before)
     new = read_result(after)
     changes = list(differences(old, new))
-    others = list(other_settings(old, new))
+    differing_settings = list(other_settings(old, new))
     value = {
         "differences": [{**msgspec.to_builtins(difference), "is_real": difference.is_real} for difference in changes],
-        "other_settings": others,
+        "other_settings": differing_settings,
     }
-    emit(value, is_json=settings.is_json, table=lambda: _comparison_tables(changes, others))
+    emit(value, is_json=settings.is_json, table=lambda: _comparison_tables(changes, differing_settings))
     return ExitCode.OK
 
 
-def _over_http(settings: CliSettings, load: Load, given: str | None) -> list[Load]:
+def _http_variant(settings: CliSettings, load: Load, gateway_option: str | None) -> list[Load]:
     """Return a list with the HTTP variant of the load, or an empty list if no usable gateway is known."""
-    url = given or ""
+    url = gateway_option or ""
     certificate = settings.certificate()
-    if given is None and settings.cluster_id() is not None:
+    if gateway_option is None and settings.cluster_id() is not None:
         with suppress(OSError):
             url = settings.config_path().with_name("gateway.url").read_text().strip()
     if not url.startswith(("http://", "https://")):
-        lacks = "the URL of a gateway: pass one like --gateway https://pay1:7300"
+        requirement = "the URL of a gateway: pass one like --gateway https://pay1:7300"
     elif certificate is not None and certificate.suffix != ".token":
-        lacks = "a token: pass --certificate NAME.token"
+        requirement = "a token: pass --certificate NAME.token"
     elif find_spec("aiohttp") is None:
-        lacks = "raftpay with the extra [server]"
+        requirement = "raftpay with the extra [server]"
     else:
         return [replace(load, name="wallet-http", title=f"{load.title}, over HTTP", gateway=url)]
-    if given is not None:
-        raise click.UsageError(f"--gateway {given}: the load needs {lacks}")
-    say(f"The load over HTTP is skipped. It needs {lacks}.")
+    if gateway_option is not None:
+        raise click.UsageError(f"--gateway {gateway_option}: the load needs {requirement}")
+    say(f"The load over HTTP is skipped. It needs {requirement}.")
     return []
 
 
-async def _status(place: LoadTarget) -> NodeStatus:
-    async with place.client() as client:
+async def _fetch_status(target: LoadTarget) -> NodeStatus:
+    async with target.client() as client:
         return await client.status()
 
 
-def _warning(status: NodeStatus, accounts: int, paying_s: float, rate: float | None) -> str:
+def _describe_impact(status: NodeStatus, accounts: int, paying_s: float, rate: float | None) -> str:
     """Describe what the benchmark will add to which cluster, so that the user can notice a wrong cluster in time.
 
     `paying_s` is how long the benchmark will make transfers.
@@ -312,9 +324,10 @@ def _warning(status: NodeStatus, accounts: int, paying_s: float, rate: float | N
     )
 
 
-async def _run(made: Bench) -> BenchResult:
-    task = asyncio.ensure_future(made.run())
-    with stop_on_interrupt(task, made.stop, say):
+async def _run_until_interrupted(runner: Bench) -> BenchResult:
+    """Run the benchmark. The first Ctrl-C ends it early with the results so far, and the second aborts it."""
+    task = asyncio.ensure_future(runner.run())
+    with stop_on_interrupt(task, runner.stop, say):
         try:
             return await task
         except asyncio.CancelledError:

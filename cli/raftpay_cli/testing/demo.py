@@ -1,4 +1,8 @@
-"""The command `raftpay demo`, which runs the failover demo of raftpay_lab.demo and prints its tables and chart."""
+"""The command `raftpay demo`, which runs the failover demo of raftpay_lab.demo and prints its tables and chart.
+
+The demo pays a generated file through a local cluster, kills the leader on the way, and then checks every payment. This
+module only shows the progress and formats the `DemoResult`.
+"""
 
 import contextlib
 import os
@@ -40,6 +44,7 @@ _PLOT_WIDTH: Final = 80
 _PLOT_WIDTH_MAX: Final = 132
 _PLOT_HEIGHT: Final = 10
 
+# The terminal style for each kind of element in the chart.
 _INK_STYLES: Final = {
     Ink.PLAIN: "",
     Ink.BAR: "blue",
@@ -86,8 +91,8 @@ def demo(settings: CliSettings, out: Path, payments: int, nodes: str, seed: int,
     After --keep, `raftpay up --data DIR/cluster` runs that cluster again.
     """
     options = DemoOptions(out, payments=payments, nodes=int(nodes), seed=seed, is_kept=keep)
-    with interrupted_by_signals(), _audience() as audience:
-        result = run_demo(options, audience)
+    with interrupted_by_signals(), _progress_listener() as listener:
+        result = run_demo(options, listener)
     code = ExitCode.OK if result.is_good else ExitCode.REFUSED
     settings.mark_done(f"The demo's results are in {out / RESULT_NAME}.", code)
     emit(msgspec.to_builtins(result), is_json=settings.is_json, table=lambda: report_parts(result, out))
@@ -105,16 +110,16 @@ def interrupted_by_signals() -> Iterator[None]:
     handlers = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: interrupt}
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # Under nohup, SIGHUP stays ignored.
         handlers[signal.SIGHUP] = interrupt
-    before = {number: signal.signal(number, handler) for number, handler in handlers.items()}
+    previous_handlers = {number: signal.signal(number, handler) for number, handler in handlers.items()}
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
 
 
 @contextlib.contextmanager
-def _audience() -> Iterator[DemoListener]:
+def _progress_listener() -> Iterator[DemoListener]:
     """Yield a listener that prints the demo's progress on stderr, with a progress bar if stderr is a terminal."""
     screen = console(is_error=True)
     if not screen.is_terminal:
@@ -140,13 +145,14 @@ def report_parts(result: DemoResult, out: Path) -> Iterator[Table | Text | str]:
     yield ""
     yield from _plot(result)
     yield ""
-    for part in (_time_line, _figures, _proof, _ledger_table):
-        yield part(result)
+    for make_table in (_timeline_table, _figures_table, _checks_table, _ledger_table):
+        yield make_table(result)
         yield ""
     yield from _verdict(result, out)
 
 
 def _plot(result: DemoResult) -> Iterator[Text]:
+    """Yield the lines of a chart of the throughput over time, with marks for the steps of the failover."""
     screen = console()
     width = min(screen.width, _PLOT_WIDTH_MAX) if screen.is_terminal else _PLOT_WIDTH
     is_unicode = screen.is_terminal and (sys.stdout.encoding or "").lower().replace("-", "") == "utf8"
@@ -155,21 +161,21 @@ def _plot(result: DemoResult) -> Iterator[Text]:
         yield Text.assemble(*((piece.text, _INK_STYLES[piece.ink]) for piece in line))
 
 
-def _time_line(result: DemoResult) -> Table:
-    happened = result.failover
-    source = "a snapshot and the log" if happened.caught_up_from == "snapshot" else "the leader's log"
+def _timeline_table(result: DemoResult) -> Table:
+    failover = result.failover
+    source = "a snapshot and the log" if failover.caught_up_from == "snapshot" else "the leader's log"
     events = [
         (0.0, "first acknowledgement", ""),
-        (happened.killed_s, f"{happened.killed}, leader in term {happened.killed_term}, killed (SIGKILL)", "red"),
-        (happened.elected_s, f"{happened.elected} elected leader, term {happened.elected_term}", "yellow"),
-        (happened.started_s, f"{happened.killed} started again", "magenta"),
-        (happened.caught_up_s, f"{happened.killed} has caught up from {source}", "green"),
-        (happened.paid_s, "last payment acknowledged", ""),
+        (failover.killed_s, f"{failover.killed}, leader in term {failover.killed_term}, killed (SIGKILL)", "red"),
+        (failover.elected_s, f"{failover.elected} elected leader, term {failover.elected_term}", "yellow"),
+        (failover.started_s, f"{failover.killed} started again", "magenta"),
+        (failover.caught_up_s, f"{failover.killed} has caught up from {source}", "green"),
+        (failover.paid_s, "last payment acknowledged", ""),
     ]
-    if (silence := happened.silence) is not None:
-        events.append((silence.start_s, "last acknowledgement before the gap", ""))
-        events.append((silence.end_s, "first acknowledgement after it", ""))
-    made = table(
+    if (outage := failover.silence) is not None:
+        events.append((outage.start_s, "last acknowledgement before the gap", ""))
+        events.append((outage.end_s, "first acknowledgement after it", ""))
+    shown = table(
         "time",
         "since the kill",
         "event",
@@ -177,48 +183,48 @@ def _time_line(result: DemoResult) -> Table:
         title="Timeline, from the first acknowledgement",
     )
     for at_s, what, style in sorted(events, key=lambda event: event[0]):
-        since = f"{(at_s - happened.killed_s) * 1000:+,.0f} ms"
-        made.add_row(f"{at_s:.3f} s", since, Text(what, style=style))
-    return made
+        since = f"{(at_s - failover.killed_s) * 1000:+,.0f} ms"
+        shown.add_row(f"{at_s:.3f} s", since, Text(what, style=style))
+    return shown
 
 
-def _figures(result: DemoResult) -> Table:
+def _figures_table(result: DemoResult) -> Table:
     rates = result.payments_per_s
     latency = result.batch_latency
-    made = table("figure", "value", right=["value"], title="Figures, as the payer saw them")
+    shown = table("figure", "value", right=["value"], title="Figures, as the payer saw them")
     gap = result.longest_gap
-    silence = result.failover.silence
+    outage = result.failover.silence
     where = "" if gap is None else f", at {gap.start_s:.2f} s"
-    made.add_row(f"longest gap between acknowledgements{where}", Text(_ms(result.longest_gap_ms), style="bold"))
-    made.add_row("gap around the kill", _ms(None if silence is None else silence.length_s * 1000))
-    made.add_row("payments per second, overall", _rate(rates.overall))
-    made.add_row("  before the kill", _rate(rates.before))
-    made.add_row("  from the kill until caught up, the gap included", _rate(rates.during))
-    made.add_row("  after", "all was paid by then" if rates.after is None else _rate(rates.after))
+    shown.add_row(f"longest gap between acknowledgements{where}", Text(_format_ms(result.longest_gap_ms), style="bold"))
+    shown.add_row("gap around the kill", _format_ms(None if outage is None else outage.length_s * 1000))
+    shown.add_row("payments per second, overall", _format_rate(rates.overall))
+    shown.add_row("  before the kill", _format_rate(rates.before))
+    shown.add_row("  from the kill until caught up, the gap included", _format_rate(rates.during))
+    shown.add_row("  after", "all was paid by then" if rates.after is None else _format_rate(rates.after))
     size = f"a request of {result.setting.batch} payments"
-    made.add_row(f"{size}, p50", _ms(latency.p50_ms))
-    made.add_row(f"{size}, p99", _ms(latency.p99_ms))
-    made.add_row(f"{size}, longest", _ms(latency.max_ms))
-    return made
+    shown.add_row(f"{size}, p50", _format_ms(latency.p50_ms))
+    shown.add_row(f"{size}, p99", _format_ms(latency.p99_ms))
+    shown.add_row(f"{size}, longest", _format_ms(latency.max_ms))
+    return shown
 
 
-def _proof(result: DemoResult) -> Table:
-    made = table("proof", "", "found", title="Proof, from the file and the nodes alone")
+def _checks_table(result: DemoResult) -> Table:
+    shown = table("proof", "", "found", title="Proof, from the file and the nodes alone")
     for name, count in (("lost", result.lost), ("doubled", result.doubled)):
-        made.add_row(name, _mark(is_good=count == 0), Text(f"{count:,}", style="bold"))
+        shown.add_row(name, _pass_or_fail(is_good=count == 0), Text(f"{count:,}", style="bold"))
     for finding in result.findings:
-        made.add_row(finding.claim, _mark(is_good=finding.is_good), finding.found)
-    return made
+        shown.add_row(finding.claim, _pass_or_fail(is_good=finding.is_good), finding.found)
+    return shown
 
 
 def _ledger_table(result: DemoResult) -> Table:
     numbers = ["accounts", "debits", "credits"]
     title = f"Ledger, the same on {len(result.digests)} nodes" if result.is_good else "Ledger"
-    made = table("currency", *numbers, "", right=numbers, title=title)
+    shown = table("currency", *numbers, "", right=numbers, title=title)
     for line in result.books:
-        amounts = [_amount(amount, line.currency) for amount in (line.debits_posted, line.credits_posted)]
-        made.add_row(line.currency, f"{line.accounts:,}", *amounts, _mark(is_good=line.is_balanced))
-    return made
+        amounts = [_format_amount(amount, line.currency) for amount in (line.debits_posted, line.credits_posted)]
+        shown.add_row(line.currency, f"{line.accounts:,}", *amounts, _pass_or_fail(is_good=line.is_balanced))
+    return shown
 
 
 def _verdict(result: DemoResult, out: Path) -> Iterator[Text]:
@@ -236,16 +242,17 @@ def _verdict(result: DemoResult, out: Path) -> Iterator[Text]:
     yield Text(f"Picture: {out / PICTURE_NAME}   figures: {out / RESULT_NAME}", style="dim")
 
 
-def _amount(amount: int, currency: str) -> str:
+def _format_amount(amount: int, currency: str) -> str:
+    """Format minor units with thousands separators, such as "1,234.50"."""
     whole, point, decimals = money.format(amount, currency).partition(".")
     return f"{int(whole):,}{point}{decimals}"
 
 
-def _mark(*, is_good: bool) -> Text:
+def _pass_or_fail(*, is_good: bool) -> Text:
     return Text("ok", style="green") if is_good else Text("FAILED", style="bold red")
 
 
-def _ms(value: float | None) -> str:
+def _format_ms(value: float | None) -> str:
     if value is None:
         return "-"
     if value < 100:
@@ -253,5 +260,5 @@ def _ms(value: float | None) -> str:
     return f"{value:,.0f} ms"
 
 
-def _rate(value: float | None) -> str:
+def _format_rate(value: float | None) -> str:
     return "-" if value is None else f"{value:,.0f}"

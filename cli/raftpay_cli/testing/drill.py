@@ -1,4 +1,12 @@
-"""The `raftpay drill` commands, which run the disaster drills of raftpay_lab.drills and print their reports."""
+"""The `raftpay drill` commands, which run the disaster drills of raftpay_lab.drills and print their reports.
+
+A drill rehearses a disaster under load, and then checks the ledger. It makes its own test cluster, unless --live points
+it at the user's. Each command here checks its options and creates a `DrillLog`, which collects what the drill observes.
+It then passes `_run` the drill's body, a function that takes the folder for the drill's files.
+
+In a `DrillLog`, `scope` is the sentence that describes the drill, and `step` is the number of payments between two of
+its phases.
+"""
 
 import getpass
 import os
@@ -57,10 +65,12 @@ from raftpay_lab.drills.zones import ZONE_FAULTS, ZONES
 from raftpay_lab.drills.zones.cases import ZonesOptions, drill_zones
 from raftpay_lab.drills.zones.placement import NODE_ZONES, RoundTrips
 
-_QUICK: Final = AutomationTimes(silence_s=SILENCE_S_MIN, lease_s=8, replace_after_s=8)
+# The default timeouts of `drill system`. They are short, so that the drill soon reaches its automatic recovery.
+_QUICK_TIMES: Final = AutomationTimes(silence_s=SILENCE_S_MIN, lease_s=8, replace_after_s=8)
 # The default timeouts of `drill harmless`. They are long, as a restart may take half a minute on a busy machine.
-_GENEROUS: Final = AutomationTimes(silence_s=30, lease_s=15, replace_after_s=60)
-_OPERATOR: Final = "raftpay.drill.operator"
+_GENEROUS_TIMES: Final = AutomationTimes(silence_s=30, lease_s=15, replace_after_s=60)
+# The key in click's `context.meta` under which the value of --operator is kept for `_run`.
+_OPERATOR_KEY: Final = "raftpay.drill.operator"
 
 
 @click.group(cls=CliGroup)
@@ -71,22 +81,24 @@ def drill() -> None:
     """
 
 
-def _time_options(usual: AutomationTimes) -> Callable[[Callable[..., int]], Callable[..., int]]:
+def _time_options(defaults: AutomationTimes) -> Callable[[Callable[..., int]], Callable[..., int]]:
+    """Return a decorator that adds --silence, --lease and --replace-after, named as the fields of AutomationTimes."""
+
     def add(function: Callable[..., int]) -> Callable[..., int]:
-        for flag, name, least, meaning in (
+        for flag, name, minimum_s, meaning in (
             ("--replace-after", "replace_after_s", 2, "Silence before the spare replaces a voter."),
             ("--lease", "lease_s", 2, "The primary's lease_s."),
             ("--silence", "silence_s", SILENCE_S_MIN, "Silence before the standby promotes itself."),
         ):
             option = partial(click.option, flag, name, metavar="SECONDS", show_default=True, help=meaning)
-            function = option(type=Duration(least, 3600), default=getattr(usual, name))(function)
+            function = option(type=Duration(minimum_s, 3600), default=getattr(defaults, name))(function)
         return function
 
     return add
 
 
-def _times(given: Mapping[str, float]) -> AutomationTimes:
-    times = AutomationTimes(**given, is_synchronous=False)
+def _checked_times(time_options: Mapping[str, float]) -> AutomationTimes:
+    times = AutomationTimes(**time_options, is_synchronous=False)
     if times.silence_s < 2 * times.lease_s:
         raise click.UsageError(f"--silence: found {times.silence_s:g}, expected two leases: {2 * times.lease_s:g}")
     return times
@@ -104,7 +116,7 @@ def report_options(function: Callable[..., int]) -> Callable[..., int]:
     """Add the options --out and --operator, which every drill has."""
 
     def remember(context: click.Context, _parameter: click.Parameter, value: str | None) -> None:
-        context.meta[_OPERATOR] = value or _login()
+        context.meta[_OPERATOR_KEY] = value or _login()
 
     operator_option = click.option(
         "--operator",
@@ -135,9 +147,10 @@ payments_option = click.option(
 live_option = click.option("--live", is_flag=True, help="Drill the cluster of your cluster.toml, not a test cluster.")
 
 
-def _kinds(
+def _parse_kinds(
     known: Collection[str], _context: click.Context, _parameter: click.Parameter, value: str | None
 ) -> list[str] | None:
+    """Parse --kinds into a list without duplicates, as a click callback. None means that it was not given."""
     if value is None:
         return None
     kinds = [kind.strip() for kind in value.split(",")]
@@ -152,7 +165,7 @@ def _kinds(
 )
 @click.option(
     "--kinds",
-    callback=partial(_kinds, KINDS),
+    callback=partial(_parse_kinds, KINDS),
     metavar="KIND,…",
     help="The faults.  [default: all that this machine permits]",
 )
@@ -169,6 +182,7 @@ def faults(
     and the payments and reads of callers in Python and over HTTP must be linearizable. Each kind strikes at least
     once. The kinds cut, full and all-full need root. Your own clusters, network and disks are not touched.
     """
+    # Enter private network and mount namespaces if the faults need them. This returns the kinds that can run here.
     kinds = isolate(kinds, say)
     seed = random.randrange(10**6) if seed is None else seed
     options = FaultsOptions(kinds, minutes, int(nodes), seed)
@@ -179,7 +193,9 @@ def faults(
 @drill.command(
     epilog="\b\nKinds of sickness:\n" + "\n".join(f"{kind:<5} {how}" for kind, (how, _) in SICKNESSES.items())
 )
-@click.option("--kinds", callback=partial(_kinds, SICKNESSES), metavar="KIND,…", help="The sicknesses.  [default: all]")
+@click.option(
+    "--kinds", callback=partial(_parse_kinds, SICKNESSES), metavar="KIND,…", help="The sicknesses.  [default: all]"
+)
 @click.option("--on", "role", type=click.Choice(ROLES), help="The node to slow down.  [default: one after the other]")
 @click.option("--nodes", type=click.Choice(["3", "5"]), default="3", help="Size of the cluster.  [default: 3]")
 @click.option("--calm", type=Duration(5, 900), default=15.0, metavar="N", help="Time before each case.  [default: 15]")
@@ -263,7 +279,9 @@ def site(settings: CliSettings, payments: int, out: Path | None) -> int:
 @click.option(
     "--on", "lost_zones", type=click.Choice(ZONES), multiple=True, help="The zone to lose. Repeatable.  [default: each]"
 )
-@click.option("--kinds", callback=partial(_kinds, ZONE_FAULTS), metavar="KIND,…", help="The faults.  [default: all]")
+@click.option(
+    "--kinds", callback=partial(_parse_kinds, ZONE_FAULTS), metavar="KIND,…", help="The faults.  [default: all]"
+)
 @click.option(
     "--store",
     type=click.Choice(["there", "away"]),
@@ -476,7 +494,7 @@ def promote(settings: CliSettings, payments: int, out: Path | None) -> int:
 )
 @click.option("--synchronous", is_flag=True, help="With --unattended: two zones are lost in turn, and no payment is.")
 @click.option("--bucket", default="", metavar="URL", help="With --synchronous: back up to this empty s3:// prefix.")
-@_time_options(_QUICK)
+@_time_options(_QUICK_TIMES)
 @report_options
 @pass_settings
 def system(
@@ -488,7 +506,7 @@ def system(
     synchronous: bool,
     bucket: str,
     out: Path | None,
-    **given: float,
+    **time_options: float,
 ) -> int:
     """Let disasters strike a whole payment system.
 
@@ -505,30 +523,35 @@ def system(
     raftpay drill system --unattended
     raftpay drill system --unattended --synchronous
     """
-    number = random.randrange(10**6) if seed is None else seed
-    times = _times(given)
+    chosen_seed = random.randrange(10**6) if seed is None else seed
+    times = _checked_times(time_options)
     if synchronous or bucket:
-        has_own_plan = bool(disasters) or times != _QUICK
+        has_own_plan = bool(disasters) or times != _QUICK_TIMES
         if not (synchronous and unattended) or has_own_plan:
             raise click.UsageError("--synchronous needs --unattended, and no disasters or times. --bucket needs both")
-        drill_log = DrillLog("system", f"Two zones are lost in turn, and no payment is ({TIMES}; seed {number})")
-        work = partial(drill_synchronous, TIMES, number, drill_log=drill_log, say=say, target=_checked_bucket(bucket))
+        drill_log = DrillLog("system", f"Two zones are lost in turn, and no payment is ({TIMES}; seed {chosen_seed})")
+        work = partial(
+            drill_synchronous, TIMES, chosen_seed, drill_log=drill_log, say=say, target=_checked_bucket(bucket)
+        )
         return _run(settings, drill_log, out, work)
-    _check_system_options(disasters, is_unattended=unattended, has_own_times=times != _QUICK)
+    _check_system_options(disasters, is_unattended=unattended, has_own_times=times != _QUICK_TIMES)
     if CUTOFF in disasters:
-        drill_log = DrillLog("system", f"The primary is cut off and keeps running ({times}; seed {number})")
-        return _run(settings, drill_log, out, lambda folder: drill_cutoff(times, number, folder, drill_log, say))
+        drill_log = DrillLog("system", f"The primary is cut off and keeps running ({times}; seed {chosen_seed})")
+        return _run(settings, drill_log, out, lambda folder: drill_cutoff(times, chosen_seed, folder, drill_log, say))
     if unattended:
-        scope = f"Two voters are lost, then their zone, with nobody on call ({times}; seed {number})"
+        scope = f"Two voters are lost, then their zone, with nobody on call ({times}; seed {chosen_seed})"
         drill_log = DrillLog("system", scope)
-        return _run(settings, drill_log, out, lambda folder: drill_unattended(times, number, folder, drill_log, say))
-    kinds = disasters or _pick_disasters(number)
-    scope = f"Disasters strike two clusters and their application: {', '.join(kinds)} (seed {number})"
+        return _run(
+            settings, drill_log, out, lambda folder: drill_unattended(times, chosen_seed, folder, drill_log, say)
+        )
+    kinds = disasters or _pick_disasters(chosen_seed)
+    scope = f"Disasters strike two clusters and their application: {', '.join(kinds)} (seed {chosen_seed})"
     drill_log = DrillLog("system", scope)
-    return _run(settings, drill_log, out, lambda folder: drill_system(kinds, number, folder, drill_log, say))
+    return _run(settings, drill_log, out, lambda folder: drill_system(kinds, chosen_seed, folder, drill_log, say))
 
 
 def _check_system_options(disasters: Collection[str], *, is_unattended: bool, has_own_times: bool) -> None:
+    """Raise UsageError if `drill system` was given disasters or timeouts that the chosen drill would ignore."""
     if CUTOFF in disasters:
         if is_unattended or len(disasters) > 1:
             raise click.UsageError(f"{CUTOFF} runs alone: name no other disaster, and leave out --unattended")
@@ -549,20 +572,27 @@ def _pick_disasters(seed: int) -> list[str]:
     "--minutes", type=Duration(0, 1440, min_open=True), default=5.0, show_default=True, metavar="M", help="Duration."
 )
 @click.option("--seed", type=int, metavar="S", help="Determines the order of the events.  [default: a new one]")
-@_time_options(_GENEROUS)
+@_time_options(_GENEROUS_TIMES)
 @report_options
 @pass_settings
-def harmless(settings: CliSettings, /, minutes: float, seed: int | None, out: Path | None, **given: float) -> int:
+def harmless(
+    settings: CliSettings, /, minutes: float, seed: int | None, out: Path | None, **time_options: float
+) -> int:
     """Check that everyday events cause no automatic recovery.
 
     The system of `drill system` gets a spare and an armed standby. It goes through rolling restarts, bulk payments,
     short partitions, outages of the backup target and maintenance. The drill fails on any replacement or promotion.
     """
-    number = random.randrange(10**6) if seed is None else seed
-    times = _times(given)
-    drill_log = DrillLog("harmless", f"{minutes:g} min of harmless events in two clusters ({times}; seed {number})")
+    chosen_seed = random.randrange(10**6) if seed is None else seed
+    times = _checked_times(time_options)
+    drill_log = DrillLog(
+        "harmless", f"{minutes:g} min of harmless events in two clusters ({times}; seed {chosen_seed})"
+    )
     return _run(
-        settings, drill_log, out, partial(drill_harmless, times, number, drill_log=drill_log, say=say, minutes=minutes)
+        settings,
+        drill_log,
+        out,
+        partial(drill_harmless, times, chosen_seed, drill_log=drill_log, say=say, minutes=minutes),
     )
 
 
@@ -571,7 +601,7 @@ def harmless(settings: CliSettings, /, minutes: float, seed: int | None, out: Pa
 @pass_settings
 def list_drills(settings: CliSettings, out: Path | None) -> int:
     """Show all drills so far, oldest first."""
-    folder = _folder(settings, out)
+    folder = _reports_folder(settings, out)
     drills = read_drill_history(folder)
     value = [{"report": str(path), **msgspec.to_builtins(past)} for path, past in drills.items()]
     emit(value, is_json=settings.is_json, table=lambda: [_past_drills_table(drills)])
@@ -585,13 +615,14 @@ def _past_drills_table(drills: Mapping[Path, PastDrill]) -> Table:
     shown = table("began (UTC)", "drill", "cluster", "", *numbers, "report", right=numbers, whole=["began (UTC)"])
     for path, past in drills.items():
         verdict = styled_word("ok") if past.is_good else Text("FAILED", style="bold red")
-        began = past.began_at[:19].replace("T", " ")
+        began = past.began_at[:19].replace("T", " ")  # The ISO 8601 time, cut off after the seconds.
         cluster = past.cluster_id if past.is_live else "made for it"
         shown.add_row(began, past.drill, cluster, verdict, outage(past), lost_count(past), str(path.parent))
     return shown
 
 
-def _folder(settings: CliSettings, out: Path | None) -> Path:
+def _reports_folder(settings: CliSettings, out: Path | None) -> Path:
+    """Return the folder that has the reports of all drills: --out, or else a default beside any cluster file."""
     if out is not None:
         return out
     try:
@@ -601,16 +632,17 @@ def _folder(settings: CliSettings, out: Path | None) -> Path:
 
 
 def _run(settings: CliSettings, drill_log: DrillLog, out: Path | None, body: Callable[[Path], None]) -> int:
+    """Run a drill's `body` with a new folder, print the report, and return the exit code."""
     where = (
         f"uses your cluster {drill_log.cluster_id}"
         if drill_log.is_live
         else "makes its own clusters and touches no other"
     )
-    drill_log.operator = click.get_current_context().meta[_OPERATOR]
+    drill_log.operator = click.get_current_context().meta[_OPERATOR_KEY]
     drill_log.host = socket.gethostname()
     say(f"{drill_log.scope}. This drill {where}.")
     with interrupted_by_signals():
-        report, folder = run_drill(drill_log, _folder(settings, out), body)
+        report, folder = run_drill(drill_log, _reports_folder(settings, out), body)
     code = ExitCode.OK if report.is_good else ExitCode.REFUSED
     settings.mark_done(f"The report of the drill is {folder / PAGE_NAME}.", code)
     emit(msgspec.to_builtins(report), is_json=settings.is_json, table=lambda: _report_parts(report, folder))
@@ -641,6 +673,7 @@ def _report_parts(report: DrillReport, folder: Path) -> Iterator[Table | Text]:
 
 
 def _figures(report: DrillReport) -> Iterator[tuple[str, str]]:
+    """Yield the rows, each a label and a value, of the table that opens a drill's report."""
     yield from ((name.lower(), value) for name, value in subject(report))
     yield "longest time without payments", outage(report)
     for name, after, _ in phases(report):

@@ -1,4 +1,8 @@
-"""The `raftpay local` commands, which ask the supervisor of `raftpay up` to inject a fault or to end it."""
+"""The `raftpay local` commands, which ask the supervisor of `raftpay up` to inject a fault or to end it.
+
+The supervisor is the process of `raftpay up`, which runs the nodes. Each command sends it one `ControlRequest` through
+a socket in the cluster's directory. A *sick* node runs, but is slowed down; a *cut* is a network partition.
+"""
 
 import os
 from collections.abc import Callable
@@ -34,6 +38,7 @@ def _show_list(settings: CliSettings, answer: ControlReply) -> None:
     for node in answer.nodes:
         pid = "-" if node.pid is None else str(node.pid)
         shown.add_row(node.name, styled_word(node.state), pid, node.client, os.path.relpath(node.log))
+    # The text of a healthy node's `sickness` is "".
     sick = [f"{node.name} is sick: {node.sickness}" for node in answer.nodes if str(node.sickness)]
     cut = [f"{node.name} cannot reach {', '.join(node.cut_to)}" for node in answer.nodes if node.cut_to]
     emit(msgspec.to_builtins(answer.nodes), is_json=settings.is_json, table=lambda: [shown, *sick, *cut])
@@ -48,10 +53,10 @@ def list_nodes(settings: CliSettings, data: Path | None) -> int:
     return ExitCode.OK
 
 
-def _send_order(settings: CliSettings, data: Path | None, order: ControlRequest) -> int:
-    answer = send(settings.directory(data), order)
+def _send_request(settings: CliSettings, data: Path | None, request: ControlRequest) -> int:
+    answer = send(settings.directory(data), request)
     settings.mark_done(f"{answer.message}.")
-    value = {"action": order.action, "node": answer.node, "message": answer.message}
+    value = {"action": request.action, "node": answer.node, "message": answer.message}
     emit(value, is_json=settings.is_json, table=answer.message.splitlines)
     return ExitCode.OK
 
@@ -59,7 +64,7 @@ def _send_order(settings: CliSettings, data: Path | None, order: ControlRequest)
 def _severity_option(flag: str, field: str, help_line: str) -> Callable[[Callable[..., int]], Callable[..., int]]:
     """Return an option for the severity of a slowdown. If it is given without a value, a typical severity is used."""
     usual = getattr(USUAL, field)
-    unit = field.rpartition("_")[2].upper()
+    unit = field.rpartition("_")[2].upper()  # The field "disk_ms" gives "MS".
     help_line += f"  [without {unit}: {usual}]"
     return click.option(flag, field, type=float, is_flag=False, flag_value=usual, metavar=f"[{unit}]", help=help_line)
 
@@ -93,7 +98,7 @@ def slow(
         raise click.UsageError("say what is to be slow: --disk, --cpu, --link or --loss")
     if peers and not given.keys() & {"link_ms", "loss_percent"}:
         raise click.UsageError("--to names a link: add --link or --loss")
-    return _send_order(settings, data, ControlRequest("slow", node, Sickness(peers=peers, **given)))
+    return _send_request(settings, data, ControlRequest("slow", node, Sickness(peers=peers, **given)))
 
 
 @local.command()
@@ -117,8 +122,8 @@ def cut(
     last until `raftpay local heal` or the end of `raftpay up`. The command needs no root, and only affects nodes that
     `raftpay up` has started.
     """
-    order = ControlRequest("cut", nodes[0], more_nodes=nodes[1:], one_way=one_way, peers=peers)
-    return _send_order(settings, data, order)
+    request = ControlRequest("cut", nodes[0], more_nodes=nodes[1:], one_way=one_way, peers=peers)
+    return _send_request(settings, data, request)
 
 
 @local.command()
@@ -126,7 +131,7 @@ def cut(
 @pass_settings
 def heal(settings: CliSettings, data: Path | None) -> int:
     """End every partition that `raftpay local cut` has made."""
-    return _send_order(settings, data, ControlRequest("heal"))
+    return _send_request(settings, data, ControlRequest("heal"))
 
 
 @local.command()
@@ -139,10 +144,10 @@ def wipe(settings: CliSettings, nodes: tuple[str, ...], force: bool, data: Path 
 
     Without --force, the command refuses unless a majority of the voters runs without NODE.
     """
-    return _send_order(settings, data, ControlRequest("wipe", nodes[0], more_nodes=nodes[1:], force=force))
+    return _send_request(settings, data, ControlRequest("wipe", nodes[0], more_nodes=nodes[1:], force=force))
 
 
-def _add(action: Action, help_line: str) -> None:
+def _add_node_command(action: Action, help_line: str) -> None:
     """Register a subcommand that applies one action, such as "kill" or "pause", to each named node."""
 
     @local.command(action, help=help_line)
@@ -150,12 +155,12 @@ def _add(action: Action, help_line: str) -> None:
     @data_option
     @pass_settings
     def command_for_action(settings: CliSettings, nodes: tuple[str, ...], data: Path | None) -> int:
-        return _send_order(settings, data, ControlRequest(action, nodes[0], more_nodes=nodes[1:]))
+        return _send_request(settings, data, ControlRequest(action, nodes[0], more_nodes=nodes[1:]))
 
 
-_add("kill", "Kill NODE at once with SIGKILL, as if its machine had lost power.")
-_add("stop", "Stop NODE cleanly with SIGTERM: it hands over leadership first.")
-_add("start", "Start NODE again after it was killed, stopped or died; it catches up by itself.")
-_add("pause", "Pause NODE with SIGSTOP, like a machine that hangs.")
-_add("resume", "Resume NODE with SIGCONT. The word leader means the leader that was paused.")
-_add("cure", "End what `raftpay local slow` did to NODE.")
+_add_node_command("kill", "Kill NODE at once with SIGKILL, as if its machine had lost power.")
+_add_node_command("stop", "Stop NODE cleanly with SIGTERM: it hands over leadership first.")
+_add_node_command("start", "Start NODE again after it was killed, stopped or died; it catches up by itself.")
+_add_node_command("pause", "Pause NODE with SIGSTOP, like a machine that hangs.")
+_add_node_command("resume", "Resume NODE with SIGCONT. The word leader means the leader that was paused.")
+_add_node_command("cure", "End what `raftpay local slow` did to NODE.")

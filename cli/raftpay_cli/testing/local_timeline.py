@@ -1,4 +1,8 @@
-"""The commands `raftpay local logs` and `raftpay local load`, which show the timeline of a local cluster."""
+"""The commands `raftpay local logs` and `raftpay local load`, which show the timeline of a local cluster.
+
+The timeline is the list of notable events, such as elections and injected faults, that is read from the logs in the
+cluster's directory. `logs` prints it. `load` prints it while making test payments, and then checks that none was lost.
+"""
 
 import contextlib
 import math
@@ -28,7 +32,8 @@ from raftpay_cli.wrapping import wrapped_for
 if TYPE_CHECKING:
     from raftpay_lab.drills.report import DrillReport
 
-_FOLLOW_S: Final = 0.2
+# How often `logs --follow` looks for new events.
+_FOLLOW_INTERVAL_S: Final = 0.2
 _STYLES: Final = {
     "action": "bold yellow",
     "elected": "bold green",
@@ -38,18 +43,19 @@ _STYLES: Final = {
     "error": "red",
 }
 # The columns have fixed widths, so that lines which are printed one at a time are aligned.
-_ROW: Final = "{:<12}  {:<4}  {:>4}  {:>12}  {:>9}  {}"
-_HEADS: Final = _ROW.format("time (UTC)", *EVENT_HEADS)
+_ROW_FORMAT: Final = "{:<12}  {:<4}  {:>4}  {:>12}  {:>9}  {}"
+_HEADER: Final = _ROW_FORMAT.format("time (UTC)", *EVENT_HEADS)
 
 
 def _print_event(event: ClusterEvent, *, is_error: bool = False) -> None:
-    if event.kind == "line":
+    """Print one event, on stderr if `is_error` is set. Wrapped lines are aligned with the start of the event's text."""
+    if event.kind == "line":  # An unparsed line of a node's log, for --raw.
         line = f"{event.node}  {event.text}"
         indent = len(line) - len(event.text)
     else:
         whole_s, ms = divmod(round(event.time_s * 1000), 1000)
-        line = _ROW.format(f"{time.strftime('%H:%M:%S', time.gmtime(whole_s))}.{ms:03}", *event_cells(event))
-        indent = _HEADS.index(EVENT_HEADS[-1])
+        line = _ROW_FORMAT.format(f"{time.strftime('%H:%M:%S', time.gmtime(whole_s))}.{ms:03}", *event_cells(event))
+        indent = _HEADER.index(EVENT_HEADS[-1])
     text = wrapped_for(sys.stderr if is_error else sys.stdout, printable(line), indent=indent)
     console(is_error=is_error).print(Text(text, style=_STYLES.get(event.kind, "")), soft_wrap=True)
 
@@ -75,10 +81,10 @@ def logs(
     events = reader.read()
     events = events[max(0, len(events) - lines) :]
     if settings.is_json and not follow:
-        emit(msgspec.to_builtins(events), is_json=True, table=list)
+        emit(msgspec.to_builtins(events), is_json=True, table=list)  # `table` is not called for JSON.
         return ExitCode.OK
     if not settings.is_json and not raw:
-        console().print(Text(_HEADS, style="bold"), soft_wrap=True)
+        console().print(Text(_HEADER, style="bold"), soft_wrap=True)
     with contextlib.suppress(KeyboardInterrupt):
         while True:
             for event in events:
@@ -89,7 +95,7 @@ def logs(
             sys.stdout.flush()
             if not follow or write_error_of(sys.stdout) is not None:
                 break
-            time.sleep(_FOLLOW_S)
+            time.sleep(_FOLLOW_INTERVAL_S)
             events = reader.read()
     return ExitCode.OK
 
@@ -130,11 +136,11 @@ def load(settings: CliSettings, seconds: float | None, rate: int, out: Path | No
     local_load = LocalLoad(options, drill_log, say=say, on_event=lambda event: _print_event(event, is_error=True))
     with interrupted_by_signals():
         say(f"Paying {rate:,} times a second. Break the cluster from another terminal; Ctrl-C here gives the verdict.")
-        say(_HEADS)
+        say(_HEADER)
         report, folder = run_drill(drill_log, out or directory / FOLDER_NAME, lambda _folder: local_load.run())
     if report.is_good:
         code = ExitCode.OK
-    elif report.is_checked:
+    elif report.is_checked:  # The checks could run, so one of them has failed.
         code = ExitCode.REFUSED
     else:
         code = ExitCode.NODE_FAILED
@@ -145,7 +151,7 @@ def load(settings: CliSettings, seconds: float | None, rate: int, out: Path | No
 
 
 def _verdict_parts(report: "DrillReport", page: Path) -> Iterator[Table | Text]:
-    from raftpay_lab.drills.report_page import lost_count, outage, unchecked_nodes  # noqa: PLC0415 - as in `load`
+    from raftpay_lab.drills.report_page import lost_count, outage, unchecked_nodes  # noqa: PLC0415 - slow to load
 
     yield key_value_table(
         [

@@ -1,4 +1,9 @@
-"""The command `raftpay sim`, which runs the deterministic simulator on one or many seeds and reports failures."""
+"""The command `raftpay sim`, which runs the deterministic simulator on one or many seeds and reports failures.
+
+A seed determines a whole run: the requests, the faults and their timing. For one seed the command prints that run's
+counters. For many (--seeds or --for) it prints their sums, the *tally*, and how often each kind of fault has hit a node
+in each role. A failed run is repeated with fewer faults, to find a short command that reproduces it.
+"""
 
 import os
 import sys
@@ -23,10 +28,13 @@ from raftpay_lab.sim.simulation import SimOutcome, SimPlan, check_kinds, shrink,
 from raftpay_lab.sim.trace import RunCounts
 
 # The summary lists untested pairs of fault and node role, such as "kill leader", only up to this many.
-UNMET_NAMED_MAX = 12
+_MISSED_PAIRS_SHOWN_MAX = 12
 
 
-def _numbers(_context: click.Context, _parameter: click.Parameter, value: str | None) -> tuple[int, ...] | None:
+def _parse_fault_numbers(
+    _context: click.Context, _parameter: click.Parameter, value: str | None
+) -> tuple[int, ...] | None:
+    """Parse --only, as a click callback. None (not given) injects all faults of the seed, and () injects none."""
     if value is None:
         return None
     if value == "none":
@@ -37,7 +45,7 @@ def _numbers(_context: click.Context, _parameter: click.Parameter, value: str | 
         raise click.BadParameter("expected numbers of faults, separated by commas") from error
 
 
-def _kinds(_context: click.Context, _parameter: click.Parameter, value: str) -> tuple[str, ...]:
+def _parse_kinds(_context: click.Context, _parameter: click.Parameter, value: str) -> tuple[str, ...]:
     try:
         return check_kinds(value.split(","))
     except ValueError as error:
@@ -56,11 +64,13 @@ def _kinds(_context: click.Context, _parameter: click.Parameter, value: str) -> 
 @click.option(
     "--faults",
     default="all",
-    callback=_kinds,
+    callback=_parse_kinds,
     metavar="KINDS",
     help=f"all, none or: {', '.join(KINDS)}. Not in all: damage, which strikes every disk at once.",
 )
-@click.option("--only", callback=_numbers, metavar="NUMBERS", help="Inject only these of the seed's faults, or none.")
+@click.option(
+    "--only", callback=_parse_fault_numbers, metavar="NUMBERS", help="Inject only these of the seed's faults, or none."
+)
 @click.option("--no-spares", is_flag=True, help="Never add a spare to the cluster, as a quarter of the seeds do.")
 @click.option("--synchronous", is_flag=True, help="Give every run a synchronous backup.")
 @click.option(
@@ -96,9 +106,9 @@ def sim(
     """
     if fleet and (synchronous or damage_everywhere.KIND in faults):
         raise click.UsageError("a run with --fleet has no backup and no damage: leave out --synchronous and damage")
-    first = int.from_bytes(os.urandom(5), "big") if seed is None else seed
+    first_seed = int.from_bytes(os.urandom(5), "big") if seed is None else seed
     plan = SimPlan(
-        first,
+        first_seed,
         int(nodes),
         requests,
         faults,
@@ -111,22 +121,24 @@ def sim(
     if seconds is not None:
         tally = soak(plan, seconds=seconds, jobs=jobs or cores(), report=say)
     elif seeds > 1:
-        tally = search(iter(range(first, first + seeds)), plan, report=_report_failure)
+        tally = search(iter(range(first_seed, first_seed + seeds)), plan, report=_report_failure)
     else:
         return _run_one(settings, plan, is_traced=trace)
+    # Report only on the kinds of faults that could occur. A run with --fleet injects only some of them.
     kinds = faults
     if fleet:
         kinds = tuple(kind for kind in faults if kind in fleet_run.FAULT_KINDS)
     emit(_tally_json(tally, kinds), is_json=settings.is_json, table=lambda: _tally_tables(tally, kinds))
     if tally.failures:
-        _explain(simulate(replace(plan, seed=tally.failures[0].seed)))
+        # The tally keeps only a summary of each failure, so run the first failed seed again to explain it.
+        _explain_failure(simulate(replace(plan, seed=tally.failures[0].seed)))
     return ExitCode.REFUSED if tally.failed else ExitCode.OK
 
 
 def _run_one(settings: CliSettings, plan: SimPlan, *, is_traced: bool) -> int:
     outcome = simulate(plan, _write_line if is_traced else None)
-    _explain(outcome)
-    emit(_outcome_json(outcome), is_json=settings.is_json, table=lambda: _tables(outcome))
+    _explain_failure(outcome)
+    emit(_outcome_json(outcome), is_json=settings.is_json, table=lambda: _outcome_tables(outcome))
     return ExitCode.REFUSED if outcome.violation else ExitCode.OK
 
 
@@ -139,7 +151,7 @@ def _report_failure(outcome: SimOutcome) -> None:
         say(f"FAILED {outcome.plan.command()}\n  {outcome.violation}: {outcome.what}")
 
 
-def _explain(outcome: SimOutcome) -> None:
+def _explain_failure(outcome: SimOutcome) -> None:
     """If the run violated an invariant, shrink it to the fewest faults that cause that, and print it on stderr."""
     if not outcome.violation:
         return
@@ -167,14 +179,14 @@ def _outcome_json(outcome: SimOutcome) -> dict[str, Any]:
     }
 
 
-def _tables(outcome: SimOutcome) -> Iterator[Table | Text | str]:
+def _outcome_tables(outcome: SimOutcome) -> Iterator[Table | Text | str]:
     yield key_value_table(
         [
             ("verdict", Text("ok", "green") if not outcome.violation else Text(outcome.violation, "bold red")),
             ("seed", str(outcome.plan.seed)),
             ("simulated", f"{outcome.simulated_s:.1f} s, the last {outcome.recovery_s:.1f} s without faults"),
             ("requests", f"{outcome.answered:,} answered, in {outcome.counts.commands:,} entries"),
-            *_counted(outcome.counts),
+            *_counter_rows(outcome.counts),
             ("faults", str(sum(outcome.coverage.values()))),
             ("trace", outcome.trace_digest),
         ]
@@ -183,10 +195,10 @@ def _tables(outcome: SimOutcome) -> Iterator[Table | Text | str]:
 
 def _missed_pairs(tally: SeedTally, kinds: tuple[str, ...]) -> list[str]:
     """Return the combinations of fault and node role, such as "kill leader", that no run has exercised."""
-    return [pair for pair in _pairs(kinds) if not tally.faults.get(pair)]
+    return [pair for pair in _possible_pairs(kinds) if not tally.faults.get(pair)]
 
 
-def _pairs(kinds: tuple[str, ...]) -> list[str]:
+def _possible_pairs(kinds: tuple[str, ...]) -> list[str]:
     return [f"{kind} {role}" for kind, role in product(kinds, ROLES) if (kind, role) not in IMPOSSIBLE]
 
 
@@ -207,7 +219,7 @@ def _tally_json(tally: SeedTally, kinds: tuple[str, ...]) -> dict[str, Any]:
     }
 
 
-def _counted(counts: RunCounts) -> list[tuple[str, str]]:
+def _counter_rows(counts: RunCounts) -> list[tuple[str, str]]:
     """Return the event counters of one or many runs as pairs of a label and its text."""
     return [
         ("elections", f"{counts.elections:,}"),
@@ -253,7 +265,7 @@ def _tally_tables(tally: SeedTally, kinds: tuple[str, ...]) -> Iterator[Table | 
                 f"{answered:,} answered, {answered / max(1, tally.seeds):,.0f} per seed, at least {least:,}; "
                 f"every request in {tally.fully_answered:,} seeds",
             ),
-            *_counted(tally.counts),
+            *_counter_rows(tally.counts),
             ("recovery", f"at most {tally.recovery_max_s:.1f} s after the last fault"),
         ]
     )
@@ -263,9 +275,9 @@ def _tally_tables(tally: SeedTally, kinds: tuple[str, ...]) -> Iterator[Table | 
         hits = [tally.faults.get(f"{kind} {role}", 0) for role in ROLES]
         shown.add_row(kind, *(f"{count:,}" for count in (*hits, sum(hits))))
     yield shown
-    unmet = _missed_pairs(tally, kinds)
-    count = len(_pairs(kinds))
-    named = f"; not {', '.join(unmet)}" if 0 < len(unmet) <= UNMET_NAMED_MAX else ""
-    yield f"{count - len(unmet)} of {count} pairs of a fault and a role occurred{named}"
+    missed = _missed_pairs(tally, kinds)
+    count = len(_possible_pairs(kinds))
+    named = f"; not {', '.join(missed)}" if 0 < len(missed) <= _MISSED_PAIRS_SHOWN_MAX else ""
+    yield f"{count - len(missed)} of {count} pairs of a fault and a role occurred{named}"
     for failure in tally.failures:
         yield Text(f"{failure.violation}: {failure.command}", "bold red")
