@@ -8,7 +8,13 @@
 - A pool of worker processes (worker_pool.py, worker.py, submitter.py) sends the batches. run.py counts the results, and
   report.py lists the rejected lines.
 
-In this package, *the first build* is commit a4edf80, which came before the final release 0.1.0.
+The package's own terms (docs/internals/payment-files.md has the rules):
+
+- The *register* is the set of records about files that `raftpay pay` keeps in the ledger, as transfers of amount 0.
+- A *run* is the register's record of paying one version of a file. The option --run gives such runs a name.
+- A *sketch* has six bytes of checksums for each payment of a file, by which overlapping files are found.
+- A file *takes over* from another by spending the ids of that file's unpaid lines, and paying the shared lines itself.
+- *The first build* is commit a4edf80, which came before the final release 0.1.0.
 
 `raftpay pay`, `raftpay account load` and the demo use the names exported here. They are imported on first use, because
 workers and other commands need few of these modules.
@@ -25,6 +31,7 @@ if TYPE_CHECKING:
     from raftpay.payment_files.run import PayRun, check_file, pay_file
     from raftpay.payment_files.summary import Acknowledgement, CurrencyTotal, Summary
 
+# The module that defines each exported name.
 _MODULES: Final = {
     "Layout": "layout",
     "read_profile": "layout",

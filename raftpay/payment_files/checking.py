@@ -1,4 +1,8 @@
-"""Parses and validates all lines of a file before the first one is sent. This needs no cluster."""
+"""Parses and validates all lines of a file before the first one is sent. This needs no cluster.
+
+intake.py calls `check_lines` for each pass over a file. A *form* turns a line into a transfer or an account (forms.py),
+and `is_lenient` marks a call through legacy_api.py, which accepts empty ids and any currency.
+"""
 
 import asyncio
 from collections.abc import Callable, Iterable
@@ -25,7 +29,11 @@ def form_of(
     make_id: MakeId | None = None,
     number: Callable[[int], int] = int,
 ) -> Form:
-    """Return the parser for the file's rows. `number` maps a line number to the number in that line's generated id."""
+    """Return the parser for the file's rows.
+
+    A line without an id gets the id RUN:NUMBER. `run` is that prefix, or "" if the file is only validated, and `number`
+    maps the line's number to NUMBER. If `make_id` is given, it makes those ids instead.
+    """
     own_currencies = None if options.is_lenient else {*options.own_currencies, *options.exponents}
     if options.noun is Noun.ACCOUNTS:
         return AccountForm(own_currencies, options.exponents)
@@ -37,6 +45,7 @@ def form_of(
 
 
 def copy_of(options: PayOptions) -> FileCopy:
+    """Make a private copy of the input file, so that it cannot change between two passes."""
     return copy_file(options.path, options.report_path.parent)
 
 
@@ -46,9 +55,11 @@ async def check_lines(
     """Parse all lines into batches in a temporary file. Raises ConfigError for malformed lines unless told to skip.
 
     `on_batch` is called with each batch of payments before the batch is stored, and may change the payments' ids.
+    Only if it is given does the result get a sketch: the checksums by which the payments are compared with other files.
     """
     options = source.options
     checked = CheckedBatches(options.noun, options.report_path.parent)
+    # This summary only counts the malformed lines, and keeps the first ones.
     malformed = Summary()
     seen = SeenIds()
     try:
@@ -70,6 +81,7 @@ async def check_lines(
                 f"{first.line}: {first.reason}. `--check` lists them; --skip-malformed sends the others. "
                 "If you correct a file that may be partly paid, keep its name, by which it is recognised"
             )
+        # `seen` has only hashes. `refuse_repeated` compares the ids themselves, and returns if all are different.
         if seen.is_repeated():
             refuse_repeated(checked, options)
     except BaseException:
@@ -82,10 +94,10 @@ async def check_lines(
 
 def refuse_repeated(batches: Iterable[LineBatch], options: PayOptions) -> None:
     """Raise ConfigError if two lines have the same id or key. The ledger would pay one, and report both as paid."""
-    lines: dict[str, int] = {}
+    first_line_by_id: dict[str, int] = {}
     for batch in batches:
         for event, line in zip(batch.events, batch.lines, strict=True):
-            first = lines.setdefault(event.id, line)
+            first = first_line_by_id.setdefault(event.id, line)
             if first == line:
                 continue
             if options.layout.key_columns:

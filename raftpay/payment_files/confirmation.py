@@ -1,5 +1,9 @@
 """Stops `raftpay pay` and asks the user when only a person can know whether a file's payments are new.
 
+intake.py calls `check_confirmed` for a file that has earlier versions, or that shares payments with other files. The
+question is an error message. It lists the paid and unpaid lines, and gives a code such as 3-9f2c, where 3 is the number
+of unpaid lines. The user confirms by running the command again with --rest 3-9f2c.
+
 Every piece of advice in these messages must be safe to follow: none may lead to a payment being made twice.
 """
 
@@ -12,7 +16,7 @@ from raftpay.payment_files.register import FileRun, moment
 from raftpay.payment_files.versions import FileVersion, VersionDifference
 
 _FILES_SHOWN_MAX: Final = 10
-_RESTORE: Final = (
+_ADVICE_TO_RESTORE_LINES: Final = (
     "If it is the same file, corrected: only you can tell which of its lines stand for payments that were made in "
     "another form. Restore those as they were paid, and run the command again for what is left. If somebody was paid "
     "too little, add a line for the difference; if too much, take the difference back with another payment. For "
@@ -34,18 +38,22 @@ def check_confirmed(
 
     The error message gives the confirmation code to pass to --rest. No code is accepted if a paid line has vanished
     from the file and unpaid lines remain: one of those may be the paid line after an edit.
+
+    `earlier` has the ledger's records of paying the file's earlier versions, and `difference` compares the file with
+    those. `overlap` compares it with other files. `hint` is a further sentence for the message, or "". `has_skipped`
+    says that the file has malformed lines, which are not sent.
     """
-    left = difference.unpaid if earlier else overlap.left
-    is_altered = bool(left and (difference.gone or overlap.altered))
+    unpaid_count = difference.unpaid if earlier else overlap.left
+    is_altered = bool(unpaid_count and (difference.gone or overlap.altered))
     # The code for --rest includes the start of the file's digest, so it cannot confirm another version of the file.
-    answer = f"{left}-{version.content[:4]}"
-    if rest == answer and not is_altered:
+    code = f"{unpaid_count}-{version.content[:4]}"
+    if rest == code and not is_altered:
         return
     parts = [*_findings(version, earlier, difference, overlap), *filter(None, [hint])]
     if is_altered:
         parts += _advice_if_altered(version, overlap)
-    elif left:
-        parts += _advice_if_lines_are_left(version, overlap, answer)
+    elif unpaid_count:
+        parts += _advice_if_lines_are_left(version, overlap, code)
     else:
         parts.append(_advice_if_all_is_paid(overlap, has_skipped=has_skipped))
     if overlap.paid:
@@ -55,16 +63,16 @@ def check_confirmed(
 
 
 def _advice_if_altered(version: FileVersion, overlap: Overlap) -> Iterator[str]:
-    yield _RESTORE
+    yield _ADVICE_TO_RESTORE_LINES
     if version.has_ids or overlap.altered:
         yield "Lines that are separate payments, not made before, can be moved to a file with another name."
 
 
-def _advice_if_lines_are_left(version: FileVersion, overlap: Overlap, answer: str) -> Iterator[str]:
+def _advice_if_lines_are_left(version: FileVersion, overlap: Overlap, code: str) -> Iterator[str]:
     # In a file with ids, a corrected line still has the id that the ledger refused, so it needs --retry-refused.
     retry = "--retry-refused " if version.has_ids else ""
     what = "these are the same payments" if overlap.related else "it is the same file, corrected or extended"
-    yield f"If {what}: {retry}--rest {answer} pays what is left."
+    yield f"If {what}: {retry}--rest {code} pays what is left."
     if overlap.unfinished:
         yield f"That stops {named_runs(overlap.unfinished)}. If it has other unpaid lines, run it again afterwards."
 
@@ -86,6 +94,7 @@ def _advice_if_all_is_new(version: FileVersion, difference: VersionDifference) -
 def _findings(
     version: FileVersion, earlier: Sequence[FileRun], difference: VersionDifference, overlap: Overlap
 ) -> Iterator[str]:
+    """Yield the first lines of the message: what the file is related to, the counts, and the lines concerned."""
     counts = f"Nothing was sent. Payments already made: {difference.paid + len(overlap.paid):,}; left:"
     shares = f"shares payments with {named_runs(overlap.related)}"
     if earlier:
@@ -106,5 +115,6 @@ def _findings(
 
 
 def named_runs(runs: Sequence[FileRun]) -> str:
+    """Name the files of the first few runs for the user, each with the time at which its payment started."""
     names = [f"{run.file}, started at {moment(run.begun_at)}" for run in runs[:_FILES_SHOWN_MAX]]
     return "; ".join(names) + (f"; and {len(runs) - len(names):,} more" if len(runs) > len(names) else "")

@@ -1,18 +1,23 @@
-"""Finds the run that paid a copy of a file without ids, at any age and however the rows of either were judged.
+"""Finds out whether a file without ids is a copy of one that was paid before, at any age. intake.py calls this module.
 
-A `FileFingerprint` covers the payments that were read from a file with no malformed line. Two other records of a run
-cover the rest:
+A *run* is the record of paying one version of a file, in the *register* of files that the ledger holds. Its *sketch*
+has short checksums of each payment. A row is *disputed* if one release may pay it and another leave it out as a total,
+such as "Total Fuels 60.00". A *reading* is one choice of the disputed rows to leave out.
+
+intake.py itself recognises a copy with exactly the same payments and no malformed line (`FileFingerprint`). This module
+finds the other copies, by two more records of a run:
 
 | record | since | finds a copy |
 | --- | --- | --- |
 | the digest of its rows | 0.10.0 | with the same cells, whichever rows are payments, totals or malformed |
 | the digest of its `Sketch` | 0.4.0 | with the same payments, if some disputed rows are read the other way |
 
-Both are found by a search by reference, which waits while a node still fetches its history. At such a time, the file's
-`MinHashes` are looked up instead, and the search is made only for a sketch that the ledger is known to have.
+Both are found by a search by reference, which waits while a node still fetches the ledger's old transfers. At such a
+time, the smallest hashes of the file's payments (`MinHashes`) are looked up instead, and the search is made only for a
+sketch that the ledger is known to have.
 
-A file with skipped or refused lines often comes back corrected, and weeks later. So until such a file is settled, an
-edited copy of it is found too.
+A file with skipped or refused lines often comes back corrected, and weeks later. So an edited copy of such a file is
+found too, until the file is *settled*: fully paid, or replaced by a corrected copy that has run to its end.
 
 This module only finds the runs. overlap.py then compares the two files line by line, and the user is asked.
 """
@@ -61,15 +66,18 @@ class CopySearch:
     async def find(self, own: FileRun, rows: RowsFingerprint, checked: CheckedBatches | None) -> FileRun | None:
         """Return the newest run of another file with the same lines, or None.
 
-        `own` is the run that would pay this file. `checked` has its lines, unless a malformed one has stopped it.
+        `own` is the run that would pay this file. `checked` has its lines, or is None if a malformed line has stopped
+        the parsing.
         """
         has_all_history = await self._register.has_all_history()
         if has_all_history and (same := _comparable(await self._register.runs_with_note("rows", rows.digest), own)):
             return same[0]
         similar = await self._runs_with_fitting_sketch(checked, has_all_history=has_all_history)
         similar = _comparable(similar, own)
-        # A file that was too short for these lines and a header is no copy, such as last month's with a line less.
+        # A file with too few lines to hold this file's rows and a header is no copy. It may be last month's, with one
+        # payment less.
         similar = [run for run in similar if run.lines > rows.row_count - self._source.skipped_count]
+        # A sketch omits some fields, so check that each payment of the run agrees with a line of this file in those.
         for run in similar[:_COMPARED_RUNS_MAX]:
             if await self._paid_details(run) <= self._own_details:
                 return run
@@ -80,15 +88,17 @@ class CopySearch:
     ) -> list[FileRun]:
         """Return the runs whose sketch is that of some reading of this file, newest first."""
         if checked is None or self._source.disputed:
-            with_all, with_fewer = await self._possible_sketches()
+            with_all_payments, with_fewer_payments = await self._possible_sketches()
         else:
-            with_all, with_fewer = [digest(checked.sketch.encode())], []
-        is_whole = checked is not None and not checked.malformed
-        if is_whole and not has_all_history and await self._register.runs_with_marks(self._marks):
-            # The first is the sketch of the file as it is read now. Wages may have had that one every month.
-            del with_all[0]
-        similar = await self._register.runs_with_sketch(with_all)
-        for run in await self._register.runs_with_sketch(with_fewer):
+            with_all_payments, with_fewer_payments = [digest(checked.sketch.encode())], []
+        is_well_formed = checked is not None and not checked.malformed
+        if is_well_formed and not has_all_history and await self._register.runs_with_marks(self._marks):
+            # The first digest is that of today's reading. Monthly wages may have stored the same sketch long ago, so a
+            # search for it could wait for old transfers. `find_unsettled` uses the min-hashes instead.
+            del with_all_payments[0]
+        similar = await self._register.runs_with_sketch(with_all_payments)
+        # A run with fewer payments is a copy only if it may have left out a row that is a payment today.
+        for run in await self._register.runs_with_sketch(with_fewer_payments):
             if not await self._register.has_left_out_only_totals(run):
                 similar.append(run)
         return sorted(similar, key=lambda run: -run.begun_at)
@@ -102,14 +112,16 @@ class CopySearch:
         if await self._register.has_all_history():
             runs = await Takeovers(self._register).unsettled_runs(sketch)
         else:
-            # These stand in for the searches that `find` then omits, so old and corrected files count too.
+            # The min-hashes replace the searches, including those that `find` omits. So a file that is not fully paid
+            # counts at any age here, and even if a corrected copy has settled it.
             runs = [run for run in await self._register.runs_with_marks(self._marks) if not run.done_at]
         files = []
         for run in _comparable(await self._register.runs_copied_by_name() + runs, own):
             theirs = await self._files.sketch_of(run)
             if not sketch.repeats(theirs):
                 continue
-            # The ledger has no details of a file that has paid nothing, so only the user can tell it from this one.
+            # One payment must also agree in the details that a sketch omits. The ledger has no details of a file that
+            # has paid nothing, so only the user can tell such a file from this one.
             paid = await self._paid_details(run)
             if not paid or paid & self._own_details:
                 files.append(RecentFile(run, theirs))
@@ -117,14 +129,17 @@ class CopySearch:
 
     @cached_property
     def _own_details(self) -> set[int]:
+        """The `_details_hash` of every row of this file that can be read as a payment."""
         batches = self._source.widest_reading().batches(self._form)
-        return {_details(cast("Transfer", payment)) for batch in batches for payment in batch.events}
+        return {_details_hash(cast("Transfer", payment)) for batch in batches for payment in batch.events}
 
     async def _possible_sketches(self) -> tuple[list[str], list[str]]:
         """Return the digest of the file's sketch for each way in which a release may have read its disputed rows.
 
-        The first list has the readings with all of today's payments, beginning with today's. The second has the others.
+        The first list has the readings that keep every payment of today's reading, and begins with that reading. The
+        second has those that leave out some of these payments.
         """
+        # The widest reading takes no row for a total. Every other reading is a subset of its lines.
         widest = Sketch()
         lines = array("Q")
         for batch in self._source.widest_reading().batches(self._form):
@@ -133,29 +148,31 @@ class CopySearch:
             # Yield to the event loop, so that a long file does not delay Ctrl-C.
             await asyncio.sleep(0)
         groups = [sendable for group in self._source.disputed if (sendable := set(group).intersection(lines))]
-        today = set(self._source.left_out)
-        by_rule = today.difference(self._source.suspects)
-        others = (by_rule ^ reversed_lines for reversed_lines in islice(_choices(groups), _READINGS_MAX))
-        with_all = list[str]()
-        with_fewer = list[str]()
-        for left_out in chain([today], (reading for reading in others if reading != today)):
+        left_out_today = set(self._source.left_out)
+        # Start from the rows that are left out for another reason than that they may be a wrong total (`suspects`).
+        # Each other reading toggles some disputed rows between paid and left out.
+        left_out_by_rule = left_out_today.difference(self._source.suspects)
+        other_readings = (left_out_by_rule ^ toggled for toggled in islice(_row_subsets(groups), _READINGS_MAX))
+        with_all_payments = list[str]()
+        with_fewer_payments = list[str]()
+        for left_out in chain([left_out_today], (reading for reading in other_readings if reading != left_out_today)):
             kept = bytes(line not in left_out for line in lines)
             sketch = Sketch(array("I", compress(widest.keys, kept)), array("H", compress(widest.tags, kept)))
-            digests = with_all if left_out <= today else with_fewer
+            digests = with_all_payments if left_out <= left_out_today else with_fewer_payments
             digests.append(digest(sketch.encode()))
             await asyncio.sleep(0)
-        return with_all, with_fewer
+        return with_all_payments, with_fewer_payments
 
     async def _paid_details(self, run: FileRun) -> set[int]:
-        """Return the `_details` of the payments that the run's file had made by then."""
+        """Return the `_details_hash` of the payments made by this run and its earlier versions."""
         versions = await self._files.versions(run)
         # Without `listed`, a run has only its own ids, and not those of other files that paid some of its lines.
         own = [replace(version, listed="") for version in versions if version.number <= run.number]
-        return {_details(payment) async for payments in self._files.payments(own) for payment in payments}
+        return {_details_hash(payment) async for payments in self._files.payments(own) for payment in payments}
 
 
 def _comparable(runs: Iterable[FileRun], own: FileRun) -> list[FileRun]:
-    """Return the runs of other files without ids. With --run the payments are new, except to runs of that name."""
+    """Return the runs of other files without ids. If `own` has a --run name, only the runs of that name count."""
     others = [run for run in runs if run.family != own.family]
     without_ids = [run for run in others if not run.has_ids]
     if not own.name:
@@ -163,8 +180,11 @@ def _comparable(runs: Iterable[FileRun], own: FileRun) -> list[FileRun]:
     return [run for run in without_ids if run.is_named(own.name)]
 
 
-def _choices(groups: list[set[int]]) -> Iterator[set[int]]:
-    """Yield sets of the line numbers in `groups`, beginning with the empty set and with the smallest choices."""
+def _row_subsets(groups: list[set[int]]) -> Iterator[set[int]]:
+    """Yield the unions of some of the `groups` of line numbers: first of none, then of one, of two, and so on.
+
+    If there are only a few lines, each counts as a group of its own.
+    """
     if sum(map(len, groups)) <= _SINGLE_ROWS_MAX:
         groups = [{line} for line in chain(*groups)]
     for size in range(len(groups) + 1):
@@ -172,7 +192,7 @@ def _choices(groups: list[set[int]]) -> Iterator[set[int]]:
             yield set(chain(*chosen))
 
 
-def _details(payment: Transfer | TransferRecord) -> int:
-    """Hash what a sketch omits or abridges. Next month's file may differ only in that."""
+def _details_hash(payment: Transfer | TransferRecord) -> int:
+    """Hash the fields that a sketch omits or abridges. Next month's file may differ only in those."""
     metadata = frozenset((payment.metadata or {}).items())
     return hash((payment.currency, payment.code, payment.flags, normal_reference(payment.reference), metadata))

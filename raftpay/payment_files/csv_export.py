@@ -1,7 +1,7 @@
 """Formats the ledger's data as rows of CSV, with amounts in the decimals of their currency.
 
-Transfers and accounts become lines that `raftpay pay` and `raftpay account load` can read back. Statements and totals
-become reports that are the same from the command line and over HTTP.
+Transfers and accounts become lines that `raftpay pay` and `raftpay account load` can read back, for the files that
+`raftpay reconcile` writes. Statements and totals become reports that are the same from the command line and over HTTP.
 """
 
 import io
@@ -75,6 +75,7 @@ _LINE_COLUMNS: Final = (
     *("time", "id", "debit_account", "credit_account", "amount", "currency", "code", "reference"),
     *("kind", "change", "balance", END_TO_END_ID, "metadata"),
 )
+# The columns of a report of totals, which has one row for each group of accounts and currency.
 SUMS: Final = ("balance", "debits_posted", "credits_posted", "debits_pending", "credits_pending")
 GROUP_COLUMNS: Final = ("group", "currency", "accounts", *SUMS)
 
@@ -84,10 +85,12 @@ def line_columns(period: Period) -> tuple[str, ...]:
 
     Adding it to other statements would break existing programs that load them into tables with fixed columns.
     """
+    # A period has `days` only if it selects transfers by value date.
     return (*_LINE_COLUMNS, "value_date") if period.days else _LINE_COLUMNS
 
 
 def line_cells(line: StatementLine, period: Period, decimals: int) -> tuple[object, ...]:
+    """Return one line of a statement as cells, in the order of `line_columns`. `decimals` are its currency's."""
     transfer = line.transfer
     currency = line.transfer.currency
     amount, change, balance = (
@@ -102,11 +105,13 @@ def line_cells(line: StatementLine, period: Period, decimals: int) -> tuple[obje
 
 
 def group_cells(line: GroupTotals, decimals: int) -> tuple[str, ...]:
+    """Return the totals of one group of accounts as cells, in the order of GROUP_COLUMNS."""
     figures = (money.format(getattr(line, name), line.currency, exponent=decimals) for name in SUMS)
     return line.group, line.currency, str(line.accounts), *figures
 
 
 def pairs_text(metadata: dict[str, str]) -> str:
+    """Return metadata as JSON for one cell, or "" if there is none."""
     return msgspec.json.encode(metadata).decode() if metadata else ""
 
 

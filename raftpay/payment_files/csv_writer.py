@@ -3,6 +3,7 @@
 A spreadsheet runs a cell that starts with = + - or @ as a formula, even after blanks. Such a cell gets a leading
 apostrophe, which is how spreadsheets mark text. A cell with control characters gets the apostrophe too. Those
 characters could end a row or command a terminal, so each is replaced by its Unicode symbol, such as ␊ for a line feed.
+For example, =1+1 is written as '=1+1.
 """
 
 import csv
@@ -17,38 +18,43 @@ SCIENTIFIC: Final = re.compile(r" *[0-9](?:[.,][0-9]+)?[Ee]\+[0-9]{2,3} *")
 _CONTROLS: Final = "\x00-\x1f\x7f-\x9f"
 # Followed by four hex digits, this escapes a control character that has no symbol like ␊, or such a symbol itself.
 _ESCAPE: Final = "\u2426"
+# Unicode's symbols for control characters. That of a character below 0x20 is at 0x2400 plus its code.
 _PICTURES: Final = "\u2400-\u2426"
+# The characters that begin a formula, and their full-width forms.
 _SIGNS: Final = "=+\\-@\uff1d\uff0b\uff0d\uff20"
+# Matches a cell that needs escaping: a formula, a cell with a control character, a cell that could be mistaken for an
+# escaped one because it has a leading apostrophe and a symbol, or a number like 1.23E+15.
 _RISKY: Final = re.compile(rf"\A'*\s*[{_SIGNS}]|[{_CONTROLS}]|\A'.*[{_PICTURES}]|\A'*{SCIENTIFIC.pattern}\Z", re.DOTALL)
-_HIDDEN: Final = re.compile(f"[{_CONTROLS}{_PICTURES}]")
-_SHOWN: Final = re.compile(f"{_ESCAPE}[0-9a-f]{{4}}|[\u2400-\u241f]")
-_NUMBER: Final = re.compile(r"-[0-9]+(\.[0-9]+)?")
+_CHARACTER_TO_ESCAPE: Final = re.compile(f"[{_CONTROLS}{_PICTURES}]")
+_ESCAPED_CHARACTER: Final = re.compile(f"{_ESCAPE}[0-9a-f]{{4}}|[\u2400-\u241f]")
+_NEGATIVE_NUMBER: Final = re.compile(r"-[0-9]+(\.[0-9]+)?")
 # Matches a semicolon before a formula. In some locales a spreadsheet starts a new cell there, even inside quotes.
 _AFTER_SEMICOLON: Final = re.compile(rf";(?=[\s\"]*[{_SIGNS}])")
 
 
 def escape_cell(cell: str) -> str:
     """Escape a cell so that a spreadsheet treats it as text. A negative number is harmless and stays a number."""
-    if not (_RISKY.search(cell) or _AFTER_SEMICOLON.search(cell)) or _NUMBER.fullmatch(cell):
+    if not (_RISKY.search(cell) or _AFTER_SEMICOLON.search(cell)) or _NEGATIVE_NUMBER.fullmatch(cell):
         return cell
-    return "'" + _AFTER_SEMICOLON.sub(f"{_ESCAPE}003b", _HIDDEN.sub(_picture, cell))
+    # 003b is the code of the semicolon.
+    return "'" + _AFTER_SEMICOLON.sub(f"{_ESCAPE}003b", _CHARACTER_TO_ESCAPE.sub(_escape_character, cell))
 
 
 def unescape_cell(cell: str) -> str:
     """Undo `escape_cell`. A cell whose leading apostrophe is not an escape, such as the name 't Hooft, is unchanged."""
     if not cell.startswith("'"):
         return cell
-    meant = _SHOWN.sub(_character, cell[1:])
-    return meant if escape_cell(meant) == cell else cell
+    unescaped = _ESCAPED_CHARACTER.sub(_unescape_character, cell[1:])
+    return unescaped if escape_cell(unescaped) == cell else cell
 
 
-def _picture(found: re.Match[str]) -> str:
-    number = ord(found[0])
+def _escape_character(match: re.Match[str]) -> str:
+    number = ord(match[0])
     return chr(0x2400 + number) if number < 0x20 else f"{_ESCAPE}{number:04x}"
 
 
-def _character(found: re.Match[str]) -> str:
-    return chr(int(found[0][1:], 16) if found[0][0] == _ESCAPE else ord(found[0]) - 0x2400)
+def _unescape_character(match: re.Match[str]) -> str:
+    return chr(int(match[0][1:], 16) if match[0][0] == _ESCAPE else ord(match[0]) - 0x2400)
 
 
 class CsvWriter:

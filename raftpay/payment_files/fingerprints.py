@@ -4,7 +4,8 @@ A `FileFingerprint` is a digest of the payments alone, so it stays the same if t
 ledger records the first file with each fingerprint. A later copy is paid with that file's ids, and so pays nothing
 twice.
 
-A `RowsFingerprint` is a digest of a table's cells, which does not depend on what its rows are taken for (copies.py).
+A `RowsFingerprint` is a digest of a table's cells. It stays the same whether a row is read as a payment, as a total or
+as malformed, so it recognises a copy that another release has read differently (copies.py).
 
 A `Sketch` has six bytes of checksums for each payment. Comparing sketches finds the files that may overlap, and
 overlap.py then compares those files exactly. Sketches are stored in the ledger, so their format must not change.
@@ -36,6 +37,7 @@ class FileFingerprint:
     def __init__(self) -> None:
         self._hash = blake2b(digest_size=_DIGEST_BYTES)
         # Pairs of (payment index, line number), one for each payment that does not directly follow the previous line.
+        # For payments on the lines 2, 3, 6 and 7, this is [2, 6].
         self.jumps = array("Q")
         self._next = _FIRST_LINE
         self.count = 0
@@ -43,9 +45,9 @@ class FileFingerprint:
     def see(self, lines: Iterable[int], contents: Sequence[bytes]) -> None:
         """Add payments, given their line numbers and their contents encoded as msgpack, which needs no separators."""
         self._hash.update(b"".join(contents))
-        for before, line in enumerate(lines, self.count):
+        for index, line in enumerate(lines, self.count):
             if line != self._next:
-                self.jumps.extend((before, line))
+                self.jumps.extend((index, line))
             self._next = line + 1
         self.count += len(contents)
 
@@ -67,11 +69,11 @@ class OriginalFile:
     def numbers(self) -> Iterator[int]:
         """Yield the line number that each payment had in the original file."""
         line = _FIRST_LINE
-        seen = 0
-        for before, following in zip(self.jumps[::2], self.jumps[1::2], strict=True):
-            yield from range(line, line + before - seen)
-            line = following
-            seen = before
+        yielded_count = 0
+        for index, line_after_jump in zip(self.jumps[::2], self.jumps[1::2], strict=True):
+            yield from range(line, line + index - yielded_count)
+            line = line_after_jump
+            yielded_count = index
         yield from range(line, self.lines + 1)
 
 
@@ -94,6 +96,7 @@ def fingerprint_rows(
     row_count = 0
     while block := list(islice(rows, _BLOCK_ROWS)):
         row_count += len(block)
+        # Transpose the block, and pad short rows with empty cells.
         columns = dict(enumerate(zip_longest(*block, fillvalue="")))
         for name, place in sorted(places.items()):
             cells = list(map(str.strip, columns.get(place, [""] * len(block))))
@@ -104,6 +107,7 @@ def fingerprint_rows(
     return RowsFingerprint(hasher.hexdigest(), row_count)
 
 
+# The sizes of a payment's two checksums in a sketch.
 _KEY_BYTES = 4
 _TAG_BYTES = 2
 # Long lists of checksums are compared in parts of at least this many, as a set takes 20 times an array's memory.
@@ -120,14 +124,17 @@ def normal_reference(reference: str) -> str:
 class Sketch:
     """Two short checksums for each payment of a file, in order, from which overlaps with other files are estimated."""
 
-    # A checksum of each payment's payer, payee and amount.
+    # A checksum of each payment's payer, payee and amount. These have nothing to do with the option --key.
     keys: "array[int]" = field(default_factory=lambda: array("I"))
     # A checksum of each payment's reference.
     tags: "array[int]" = field(default_factory=lambda: array("H"))
 
     def add(self, payments: Sequence[Transfer | TransferRecord]) -> Self:
-        self.keys.extend([crc32(f"{one.debit_account} {one.credit_account} {one.amount}".encode()) for one in payments])
-        self.tags.extend([crc32(normal_reference(one.reference).encode()) & 0xFFFF for one in payments])
+        """Append the checksums of these payments, and return this sketch."""
+        self.keys.extend(
+            [crc32(f"{each.debit_account} {each.credit_account} {each.amount}".encode()) for each in payments]
+        )
+        self.tags.extend([crc32(normal_reference(each.reference).encode()) & 0xFFFF for each in payments])
         return self
 
     def shared_with(self, others: Iterable["Sketch"]) -> set[int]:
@@ -143,9 +150,9 @@ class Sketch:
 
     def count(self, keys: set[int]) -> tuple[Counter[int], Counter[tuple[int, int]]]:
         """Count the payments whose checksum is in `keys`: by that checksum, and by (checksum, reference's checksum)."""
-        chosen = bytes(map(keys.__contains__, self.keys))
-        own = list(compress(self.keys, chosen))
-        return Counter(own), Counter(zip(own, compress(self.tags, chosen), strict=True))
+        is_chosen = bytes(map(keys.__contains__, self.keys))
+        chosen_keys = list(compress(self.keys, is_chosen))
+        return Counter(chosen_keys), Counter(zip(chosen_keys, compress(self.tags, is_chosen), strict=True))
 
     def count_same(self, other: "Sketch") -> int:
         """Count the payments that both sketches have, with the same references."""
@@ -160,22 +167,26 @@ class Sketch:
         return same > 0 and 2 * same >= min(len(self.keys), len(other.keys))
 
     def encode(self) -> str:
-        return base64.b64encode(_swapped(self.keys).tobytes() + _swapped(self.tags).tobytes()).decode()
+        """Return the sketch as the ledger stores it: all keys and then all tags, little-endian, in Base64."""
+        return base64.b64encode(_little_endian(self.keys).tobytes() + _little_endian(self.tags).tobytes()).decode()
 
     @classmethod
     def decode(cls, text: str) -> Self:
         data = base64.b64decode(text)
-        border = len(data) // (_KEY_BYTES + _TAG_BYTES) * _KEY_BYTES
-        return cls(_swapped(array("I", data[:border])), _swapped(array("H", data[border:])))
+        tags_start = len(data) // (_KEY_BYTES + _TAG_BYTES) * _KEY_BYTES
+        return cls(_little_endian(array("I", data[:tags_start])), _little_endian(array("H", data[tags_start:])))
 
     @classmethod
     def decode_start(cls, text: str) -> Self:
-        """Decode the first `keys` from the start of an encoded sketch. A short one yields a few false keys as well."""
+        """Decode the first `keys`, and no `tags`, from the start of an encoded sketch.
+
+        If the sketch is so short that `text` reaches its tags, those are decoded as a few false keys.
+        """
         data = base64.b64decode(text)
-        return cls(_swapped(array("I", data[: len(data) - len(data) % _KEY_BYTES])))
+        return cls(_little_endian(array("I", data[: len(data) - len(data) % _KEY_BYTES])))
 
 
-def _swapped(numbers: "array[int]") -> "array[int]":
+def _little_endian(numbers: "array[int]") -> "array[int]":
     """Convert an array between this machine's byte order and little-endian."""
     if sys.byteorder == "big":
         numbers = numbers[:]

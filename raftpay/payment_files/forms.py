@@ -3,6 +3,9 @@
 The checks repeat those of the ledger and are never stricter. Their advantage is that they need no cluster and can quote
 the line. A rejected line gets the result name and ISO 20022 code that the ledger would give it, if there is one. Checks
 that depend on the ledger's state, such as whether an account exists or has funds, are left to the ledger.
+
+A *form* is the parser for one kind of file, and an *event* is the transfer or account that it makes of a line. The
+readers in formats/ call it for each line, and run.py asks it to explain the ledger's refusals.
 """
 
 import re
@@ -34,6 +37,7 @@ from raftpay.payment_files.submitter import FileResult
 # A function that makes the id for a transfer whose line has none.
 MakeId = Callable[[Transfer], str]
 
+# The longest timeout of a hold in a file: ten years.
 TIMEOUT_S_MAX: Final = 10 * 366 * 24 * 3600
 # Columns with this prefix hold metadata: the column metadata.order has the values of the key "order".
 METADATA: Final = "metadata."
@@ -41,11 +45,12 @@ METADATA: Final = "metadata."
 KEY: Final = "key."
 
 _ID: Final = re.compile(rf"[!-~]{{1,{ID_LENGTH_MAX}}}")
+# Matches both account ids of a payment, joined by a space, so that a valid line needs only one match.
 _ACCOUNTS: Final = re.compile(rf"{_ID.pattern} {_ID.pattern}")
 _CURRENCY: Final = re.compile(rf"[A-Z0-9._-]{{1,{CURRENCY_LENGTH_MAX}}}")
 _CODE_DIGITS: Final = re.compile("[0-9]{1,5}").fullmatch
 _TIMEOUT_DIGITS: Final = re.compile("[0-9]{1,9}").fullmatch
-_WORDS: Final = {"": False, "false": False, "no": False, "0": False, "true": True, "yes": True, "1": True}
+_BOOLEAN_WORDS: Final = {"": False, "false": False, "no": False, "0": False, "true": True, "yes": True, "1": True}
 # An accounts file may set only these flags. `linked` and `imported` would not work, since the file is sent in batches.
 ACCOUNT_FLAGS: Final = {
     flag.name.lower(): flag
@@ -58,6 +63,7 @@ ACCOUNT_FLAGS: Final = {
 }
 
 _AMOUNT_INVALID: Final = CreateTransferResult.AMOUNT_INVALID
+# The ledger's results, indexed by their numbers.
 _TRANSFER_RESULTS: Final = tuple(CreateTransferResult)
 _ACCOUNT_RESULTS: Final = tuple(CreateAccountResult)
 
@@ -164,6 +170,7 @@ class Form(Protocol):
     # The ledger's result numbers for `created` and `exists`. Both mean that the transfer or account is in the ledger.
     created: int
     exists: int
+    # The number of lines so far that had no id of their own.
     made_ids: int
 
     def event(self, fields: Mapping[str, str], line: int) -> Transfer | Account:
@@ -183,13 +190,17 @@ class Form(Protocol):
 class PaymentForm:
     """Turns each line of a payments file into a transfer. Without an id column, its id is "{run}:{line number}"."""
 
+    # The prefix of the generated ids: `FileRun.prefix`, or "" if the lines are only validated or get their ids
+    # otherwise.
     run: str
     # The currencies outside ISO 4217 that are accepted, or None to accept any.
     own_currencies: Collection[str] | None = ()
+    # The number of decimals of each of the user's own currencies.
     exponents: Mapping[str, int] = field(default_factory=dict)
     # If set, this function generates the id of every line that has no id column or an empty id field.
     make_id: MakeId | None = None
-    # Maps a line's number to the number that ends its generated id. It is called once per line, in order.
+    # Maps a line's number to the number that ends its generated id. It is called once per line, in order. The default
+    # leaves the number unchanged.
     number: Callable[[int], int] = int
     # The number of lines so far that had no id of their own.
     made_ids: int = 0
@@ -202,7 +213,7 @@ class PaymentForm:
     exists: int = CreateTransferResult.EXISTS
 
     def event(self, fields: Mapping[str, str], line: int) -> Transfer:
-        invalid = CreateTransferResult
+        results = CreateTransferResult
         debit_account = fields["debit_account"].strip()
         credit_account = fields["credit_account"].strip()
         given_id = fields.get("id")
@@ -210,20 +221,21 @@ class PaymentForm:
             given_id = None
         payment_id = f"{self.run}:{self.number(line)}" if given_id is None else given_id.strip()
         if given_id is not None:
-            check_id("id", payment_id, invalid.ID_INVALID)
+            check_id("id", payment_id, results.ID_INVALID)
         if _ACCOUNTS.fullmatch(f"{debit_account} {credit_account}") is None:
-            check_id("debit_account", debit_account, invalid.DEBIT_ACCOUNT_ID_INVALID)
-            check_id("credit_account", credit_account, invalid.CREDIT_ACCOUNT_ID_INVALID)
+            check_id("debit_account", debit_account, results.DEBIT_ACCOUNT_ID_INVALID)
+            check_id("credit_account", credit_account, results.CREDIT_ACCOUNT_ID_INVALID)
         if debit_account == credit_account:
-            refuse(invalid.ACCOUNTS_MUST_BE_DIFFERENT, f"debit_account and credit_account are both {debit_account!r}")
+            refuse(results.ACCOUNTS_MUST_BE_DIFFERENT, f"debit_account and credit_account are both {debit_account!r}")
         currency = read_currency(fields["currency"], self.own_currencies)
         amount = read_amount(fields["amount"], currency, self.exponents, _AMOUNT_INVALID)
-        hold = _pending(fields) if fields.get("pending") or fields.get("timeout_s") else None
-        code = read_code(fields["code"], invalid.CODE_INVALID) if "code" in fields else 0
+        hold = _hold_fields(fields) if fields.get("pending") or fields.get("timeout_s") else None
+        code = read_code(fields["code"], results.CODE_INVALID) if "code" in fields else 0
         reference = fields.get("reference", "")
         if len(reference) > REFERENCE_LENGTH_MAX:
-            check_reference(reference, invalid.REFERENCE_INVALID)
-        metadata = None if _PAYMENT_COLUMNS.issuperset(fields) else _metadata(fields, invalid.METADATA_INVALID)
+            check_reference(reference, results.REFERENCE_INVALID)
+        # A line that has only the standard columns has no metadata, which saves the search for it.
+        metadata = None if _PAYMENT_COLUMNS.issuperset(fields) else _metadata(fields, results.METADATA_INVALID)
         # Building the Transfer directly is faster than `transfer_of`. Only a hold needs that function's defaults.
         payment = Transfer(
             payment_id, debit_account, credit_account, amount, code, 0, reference, currency, "", 0, 0, metadata
@@ -273,20 +285,23 @@ class AccountForm:
     exists: int = CreateAccountResult.EXISTS
 
     def event(self, fields: Mapping[str, str], line: int) -> Account:
-        invalid = CreateAccountResult
+        results = CreateAccountResult
         account_id = fields["id"].strip()
-        check_id("id", account_id, invalid.ID_INVALID)
+        check_id("id", account_id, results.ID_INVALID)
         currency = read_currency(fields["currency"], self.own_currencies)
         limit = fields.get("overdraft_limit", "").strip()
-        result = invalid.OVERDRAFT_LIMIT_INVALID
-        minor = read_amount(limit, currency, self.exponents, result, column="overdraft_limit") if limit else None
-        read = {
+        result = results.OVERDRAFT_LIMIT_INVALID
+        limit_minor = read_amount(limit, currency, self.exponents, result, column="overdraft_limit") if limit else None
+        optional_fields = {
             "flags": _account_flags(fields.get("flags", "")),
-            "code": read_code(fields.get("code", ""), invalid.CODE_INVALID),
-            "reference": check_reference(fields.get("reference", ""), invalid.REFERENCE_INVALID),
-            "metadata": _metadata(fields, invalid.METADATA_INVALID),
+            "code": read_code(fields.get("code", ""), results.CODE_INVALID),
+            "reference": check_reference(fields.get("reference", ""), results.REFERENCE_INVALID),
+            "metadata": _metadata(fields, results.METADATA_INVALID),
         }
-        return account_of({"id": account_id, "currency": currency, "overdraft_limit": minor, **read}, is_from_file=True)
+        return account_of(
+            {"id": account_id, "currency": currency, "overdraft_limit": limit_minor, **optional_fields},
+            is_from_file=True,
+        )
 
     def why(self, number: int) -> "RejectionReason":
         result = _ACCOUNT_RESULTS[number]
@@ -296,11 +311,12 @@ class AccountForm:
         return 0
 
 
-def check_id(column: str, found: str, result: Result) -> None:
-    if _ID.fullmatch(found) is None:
-        why = f"is {found!r}" if len(found) <= ID_LENGTH_MAX else f"has {len(found)} characters"
-        why = why if found else "is empty"
-        refuse(result, f"{column} {why}: expected 1-{ID_LENGTH_MAX} printable ASCII characters without space")
+def check_id(column: str, text: str, result: Result) -> None:
+    """Raise a LineError with the ledger's `result` unless `text`, the cell in `column`, is a valid id."""
+    if _ID.fullmatch(text) is None:
+        problem = f"is {text!r}" if len(text) <= ID_LENGTH_MAX else f"has {len(text)} characters"
+        problem = problem if text else "is empty"
+        refuse(result, f"{column} {problem}: expected 1-{ID_LENGTH_MAX} printable ASCII characters without space")
 
 
 def read_currency(text: str, own_currencies: Collection[str] | None) -> str:
@@ -312,14 +328,14 @@ def read_currency(text: str, own_currencies: Collection[str] | None) -> str:
         return text
     currency = text.strip()
     if _CURRENCY.fullmatch(currency) is None:
-        known = currency.upper() if currency.upper() in money.EXPONENTS else "EUR"
-        found = repr(currency[:40]) if currency else "empty"
-        expected = f"1-{CURRENCY_LENGTH_MAX} of A-Z 0-9 . _ -, like {known}"
-        refuse(CreateAccountResult.CURRENCY_INVALID, f"currency is {found}: expected {expected}")
+        example = currency.upper() if currency.upper() in money.EXPONENTS else "EUR"
+        shown = repr(currency[:40]) if currency else "empty"
+        expected = f"1-{CURRENCY_LENGTH_MAX} of A-Z 0-9 . _ -, like {example}"
+        refuse(CreateAccountResult.CURRENCY_INVALID, f"currency is {shown}: expected {expected}")
     if own_currencies is not None and currency not in own_currencies:
         try:
-            told = "If it is your own unit, record its decimals with `raftpay unit set`; the cluster must then answer"
-            money.check_listed(currency, otherwise=f"{told}. Or count it in whole numbers: --own-currency {currency}")
+            advice = "If it is your own unit, record its decimals with `raftpay unit set`; the cluster must then answer"
+            money.check_listed(currency, otherwise=f"{advice}. Or count it in whole numbers: --own-currency {currency}")
         except money.AmountError as error:
             refuse(CreateAccountResult.CURRENCY_INVALID, str(error))
     return currency
@@ -328,6 +344,7 @@ def read_currency(text: str, own_currencies: Collection[str] | None) -> str:
 def read_amount(
     text: str, currency: str, exponents: Mapping[str, int], result: Result, *, column: str = "amount"
 ) -> int:
+    """Return a decimal amount in minor units. Raises a LineError with the ledger's `result` if it is invalid."""
     try:
         return money.parse(text.strip(), currency, exponent=exponents.get(currency))
     except money.AmountError as error:
@@ -335,10 +352,11 @@ def read_amount(
 
 
 def read_code(text: str, result: Result) -> int:
-    found = text.strip() or "0"
-    if not _CODE_DIGITS(found) or int(found) > CODE_MAX:
-        refuse(result, f"code is {found[:40]!r}: expected a whole number from 0 to {CODE_MAX}")
-    return int(found)
+    """Return a line's code, or 0 for an empty cell. Raises a LineError with the ledger's `result` if it is invalid."""
+    digits = text.strip() or "0"
+    if not _CODE_DIGITS(digits) or int(digits) > CODE_MAX:
+        refuse(result, f"code is {digits[:40]!r}: expected a whole number from 0 to {CODE_MAX}")
+    return int(digits)
 
 
 def check_reference(text: str, result: Result) -> str:
@@ -347,18 +365,18 @@ def check_reference(text: str, result: Result) -> str:
     return text
 
 
-def _pending(fields: Mapping[str, str]) -> dict[str, object] | None:
+def _hold_fields(fields: Mapping[str, str]) -> dict[str, object] | None:
     """Return the flags and the timeout if the line is a hold, or None if it is a plain payment."""
     word = fields.get("pending", "").strip().lower()
-    if word not in _WORDS:
+    if word not in _BOOLEAN_WORDS:
         raise malformed(f"pending is {word[:40]!r}: expected true or false, or nothing for false")
     timeout = fields.get("timeout_s", "").strip() or "0"
     if not _TIMEOUT_DIGITS(timeout) or int(timeout) > TIMEOUT_S_MAX:
         raise malformed(f"timeout_s is {timeout[:40]!r}: expected whole seconds from 0 (never) to {TIMEOUT_S_MAX}")
-    if int(timeout) and not _WORDS[word]:
+    if int(timeout) and not _BOOLEAN_WORDS[word]:
         result = CreateTransferResult.TIMEOUT_RESERVED_FOR_PENDING_TRANSFER
         refuse(result, f"timeout_s is {timeout}, but pending is not true: only a pending transfer times out")
-    return {"flags": ["pending"], "timeout_s": timeout} if _WORDS[word] else None
+    return {"flags": ["pending"], "timeout_s": timeout} if _BOOLEAN_WORDS[word] else None
 
 
 def _account_flags(text: str) -> list[str]:

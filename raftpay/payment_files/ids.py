@@ -10,8 +10,9 @@ With --key, the id comes from the --run name and the line's key alone (`KeyedIds
 An id that the ledger has refused can never be used again. `--retry-refused` derives the next id from the refused one.
 So each line has exactly one usable id, however often and by whomever the file is run.
 
-`LegacyIds` reproduces the ids of the first build. Ledgers contain payments with these ids, so the formula must not
-change. In the formula, `name` is the value of --run, or else the file's name without its folder:
+`LegacyIds` reproduces the ids of *the first build*, a version of raftpay from before the final release 0.1.0. Ledgers
+contain payments with these ids, so the formula must not change. In the formula, `name` is the value of --run, or else
+the file's name without its folder, and "person" is BLAKE2's personalisation string:
 
     id = UUIDv8 of BLAKE2b-128, person "raftpay pay id 1", over msgpack(name) + msgpack(content),
          and for the k-th repetition of a line in the file (k = 1, 2, …) + msgpack(k)
@@ -32,6 +33,7 @@ from raftpay.ledger import Transfer, TransferRecord
 # Every id that `--retry-refused` generates begins with this prefix.
 RETRY_PREFIX: Final = "again:"
 _DIGEST_BYTES: Final = 16
+# `SeenIds` spreads its hashes over this many arrays, so that only one of them at a time is turned into a set.
 _BUCKETS: Final = 256
 _KEY_HASH_BYTES: Final = 12
 _KEY_PERSON: Final = b"raftpay pay key"
@@ -43,9 +45,9 @@ def digest(text: str) -> str:
     return blake2b(text.encode(), digest_size=_DIGEST_BYTES).hexdigest()
 
 
-def next_id(dead_id: str) -> str:
-    """Return the id with which to retry a payment after the ledger has refused its id `dead_id`."""
-    return RETRY_PREFIX + digest(dead_id)
+def next_id(spent_id: str) -> str:
+    """Return the id with which to retry a payment after the ledger has refused its id `spent_id`."""
+    return RETRY_PREFIX + digest(spent_id)
 
 
 def normal_key(cell: str) -> str:
@@ -66,8 +68,9 @@ class KeyedIds:
         NAME = BLAKE2b-128, person "raftpay pay key", of the name in NFC and UTF-8, as 32 hexadecimal digits
         KEY = BLAKE2b-96 of the key's parts in UTF-8, joined by zero bytes, as 29 decimal digits
 
-    Such an id has the form of a generated one, with a run number that no file has. So the nodes keep limited tokens
-    from taking it, and a node that lacks history can tell that the ids of a new name are new.
+    Such an id has the form of a generated one, with a run number that no file has. So the nodes stop a client whose
+    token is limited to some accounts from using the id. And a node that lacks some of the ledger's old transfers can
+    still tell that the ids of a new name are unused.
     """
 
     def __init__(self, run_name: str) -> None:
@@ -75,7 +78,7 @@ class KeyedIds:
         self._name_hash = blake2b(name, digest_size=_DIGEST_BYTES, person=_KEY_PERSON).hexdigest()
 
     def id_of(self, parts: Iterable[str]) -> str:
-        """`parts` has the `normal_key` of each cell of the key."""
+        """Return the id of the line with this key. `parts` has the `normal_key` of each cell of the key."""
         key_hash = blake2b("\0".join(parts).encode(), digest_size=_KEY_HASH_BYTES).digest()
         return f"{self._name_hash}:0:{int.from_bytes(key_hash):029}"
 
@@ -99,6 +102,7 @@ class SeenIds:
 
 
 _ID_BYTES: Final = 16
+# The hash table of `LegacyIds` starts with room for at most this many lines, and grows if the file has more.
 _LINES_AT_FIRST_MAX: Final = 1 << 22
 _PERSON: Final = b"raftpay pay id 1"
 # Maps a hexadecimal digit of the hash to the digit that marks a UUID's variant (RFC 9562).
@@ -126,7 +130,7 @@ class LegacyIds:
     """
 
     def __init__(self, name: str, lines: int = 0) -> None:
-        self._of_name = blake2b(_encode(name), digest_size=_ID_BYTES, person=_PERSON)
+        self._name_hasher = blake2b(_encode(name), digest_size=_ID_BYTES, person=_PERSON)
         # An open-addressing hash table of the lines seen so far, with 64 bits of each line's hash. A Python set would
         # take five times the memory.
         self._seen = array("Q")
@@ -137,23 +141,25 @@ class LegacyIds:
 
     def id_of(self, payment: Transfer) -> str:
         """Return the id for the next line that has no id of its own."""
-        of_line = self._of_name.copy()
-        of_line.update(_encode(_content(payment)))
-        digits = of_line.hexdigest()
+        line_hasher = self._name_hasher.copy()
+        line_hasher.update(_encode(_content(payment)))
+        digits = line_hasher.hexdigest()
+        # The table's key is the first 64 bits of the hash, but never 0, which marks an empty slot.
         if not self._try_insert(key := int(digits[:16], 16) or 1):
             self._repetitions[key] = repetition = self._repetitions.get(key, 0) + 1
-            of_line.update(_encode(repetition))
-            digits = of_line.hexdigest()
+            line_hasher.update(_encode(repetition))
+            digits = line_hasher.hexdigest()
         elif not self._free_slots:
             self._resize(len(self._seen))
+        # Format the hash as a UUID, with two digits replaced by the version (8) and the variant.
         return f"{digits[:8]}-{digits[8:12]}-8{digits[13:16]}-{_VARIANT[digits[16]]}{digits[17:20]}-{digits[20:]}"
 
     def _try_insert(self, key: int) -> bool:
         """Insert the key into the hash table, and return whether it was absent. The value 0 marks an empty slot."""
         seen = self._seen
         slot = key % len(seen)
-        while found := seen[slot]:
-            if found == key:
+        while occupant := seen[slot]:
+            if occupant == key:
                 return False
             slot -= 1  # Probing wraps around, because a negative index counts from the end.
         seen[slot] = key

@@ -1,8 +1,17 @@
 """Validates a file, and decides which of its lines were paid before, so that nobody is paid twice.
 
-Everything that a person must correct or decide comes up here, before the first payment is sent. If a line is sent with
-the id that has already paid it, the ledger answers `exists` and moves no money. The ids come from the file's *run*, the
-record of paying one version of the file (register.py). So the task here is to choose the right run.
+run.py calls `prepare_file` once. Everything that a person must correct or decide comes up here, before the first
+payment is sent. If a line is sent with the id that has already paid it, the ledger answers `exists` and moves no money.
+The ids come from the file's *run*, the record of paying one version of the file, so the task is to choose that run.
+
+- The *register* holds the runs and other records about files, in the ledger. A file's runs are its *history*.
+- A *sketch* has short checksums of each payment of a file. *Min-hashes* are the 16 smallest hashes of its payments.
+  Both find similar files, whatever their names.
+- An *original* is the first file that had exactly the same payments, in whichever format.
+- A file *takes over* from another by spending the ids of that file's unpaid lines, and paying the shared lines itself.
+- A *turn* is a numbered record that a run writes as it begins. Only one run gets each number, so the loser of a race
+  notices the winner.
+- *The first build* is a version of raftpay from before the final release 0.1.0, which recorded no runs.
 
 These are the cases for a CSV file or a workbook. "Asks" means that a ConfigError lists the lines and the user's
 options. A row that begins with "..." is a special case of the last row above it that does not.
@@ -14,7 +23,7 @@ options. A row that begins with "..." is a special case of the last row above it
 | has known bytes, and is fully paid | `_try_open` | nothing is sent, unless it has holds |
 | has known bytes, and is not fully paid | `_try_open` | its run resumes, with the same ids |
 | is a known file in another format | `_try_adopt_original` | it counts as that file, and gets its ids |
-| was begun by the first build of 0.1.0 | `OlderReleases.adopts` | continues with that build's ids; asks if in doubt |
+| was begun by the first build | `OlderReleases.try_adopt` | continues with that build's ids; asks if in doubt |
 | is edited, and has a known name | `_ask`, `_begin_with_ids` | asks; --rest then pays only the unpaid lines |
 | ... lacks a paid line, has unpaid ones | `check_confirmed` | refused even with --rest: the line may have been edited |
 | ... lost its id column | `_compare_versions` | refused |
@@ -97,7 +106,8 @@ class PreparedFile:
     batches: CheckedBatches
     # The ledger's record of paying this file, or None for a file of accounts or an ISO 20022 message.
     run: FileRun | None = None
-    # The ledger time before which a payment with one of this file's ids must have come from another file.
+    # The ledger time before which a payment with one of this file's ids must have come from another file, or 0 if
+    # that is not checked.
     since: int = 0
     # Whether an earlier command began to pay this file. Requests of that command may still be in flight.
     is_resumed: bool = False
@@ -145,6 +155,7 @@ async def _prepare_message(source: MessageSource, client: AsyncClient) -> Prepar
 
 async def _prepare_keyed(source: LineSource, client: AsyncClient) -> PreparedFile:
     """Validate a table with --key, and record its run. It is compared with no other file."""
+    # `check_lines` computes the file's sketch only if it is given an `on_batch`.
     checked = await check_lines(source, form_of(source.options), on_batch=lambda _: None)
     try:
         for _ in range(_RACES_MAX):
@@ -171,7 +182,8 @@ async def _try_begin_keyed(source: LineSource, checked: CheckedBatches, client: 
     await register.record_ids(run, (event.id for batch in checked for event in batch.events))
     sketch_record = await register.record_sketch(run, checked.sketch)
     begun = await register.begin(run, [sketch_record, *key_records])
-    # Another file may have the same keys, and requests of its command may be in flight.
+    # `key_records` is empty if the --run name was used before. Another file may then have the same keys, and requests
+    # of its command may be in flight, as if this run were resumed.
     return PreparedFile(checked, begun, is_resumed=not key_records) if begun else None
 
 
@@ -190,6 +202,7 @@ class _PaymentIntake:
         # `_given` parses the file as the current release does. `_source` is the parser in use, which is an older
         # release's if that release began to pay the file.
         self._given = self._source = source
+        # The digest of the file's payments, from the latest pass over the file.
         self._fingerprint = FileFingerprint()
         # If an earlier file had exactly the same payments in different bytes, this describes that file.
         self._original: OriginalFile | None = None
@@ -208,71 +221,79 @@ class _PaymentIntake:
         self._use_register(source.content)
 
     def _use_register(self, content: str) -> None:
+        """Look the file up under the digest `content` from now on. That is its own digest, or its original's."""
         source = self._given
         bytes_digest = "" if self._original else self._given.copy.content
         self._register = FileRegister(self._client, content=content, name=source.name, bytes_digest=bytes_digest)
         self._older = OlderReleases(source, form_of(self._options), self._client, self._register, self._on_notice)
 
     async def open(self) -> PreparedFile:
-        opened: PreparedFile | None = None
+        """Begin or resume the file's run, trying again after each lost race. The caller must close the batches."""
+        prepared: PreparedFile | None = None
         try:
             for _ in range(_RACES_MAX):
-                opened = await self._try_open()
-                if opened is not None:
-                    return opened
+                prepared = await self._try_open()
+                if prepared is not None:
+                    return prepared
             raise _too_many_races(self._version.name)
         finally:
             for checked in self._checked:
-                if opened is None or checked is not opened.batches:
+                if prepared is None or checked is not prepared.batches:
                     checked.close()
 
     async def _try_open(self) -> PreparedFile | None:
         """Begin or resume the run that pays the file. Return None if the caller has to try again.
 
-        Another try is needed after taking over an old release's work, after finding that the file is a copy of a known
-        one, and after losing a race with another command.
+        Another try is needed after recording a run that continues the first build's work, after finding that the file
+        is a copy of a known one, and after losing a race with another command.
         """
         self._history = await self._register.runs()
         self._paid = {}
         if self._run_name:
             self._key_records = await RunName(self._register, self._options.run).check_key((), self._history)
-        found = choose_run(self._history, self._version, run_name=self._run_name)
-        if await self._older.adopts_duplicate(found.run, len(self._history) + 1):
+        proposed = choose_run(self._history, self._version, run_name=self._run_name)
+        if await self._older.adopts_duplicate(proposed.run, len(self._history) + 1):
             return None
-        is_resumed = found.run.begun_at > 0
+        is_resumed = proposed.run.begun_at > 0
         if is_resumed:
-            await self._register.resume(found.run)
-        choice = found if is_resumed else await self._begin(found)
+            await self._register.resume(proposed.run)
+        choice = proposed if is_resumed else await self._begin(proposed)
         if choice is None:
             return None
         run = choice.run
         earlier = choice.earlier
+        # A fully paid file gets no batches. Only legacy_api.py (`is_lenient`) sends it again, to count its lines.
         if run.is_over and not self._options.is_lenient:
             return PreparedFile(CheckedBatches(Noun.PAYMENTS, self._options.report_path.parent), run)
         if is_resumed or earlier or run.listed:
-            await self._settle_ids(choice)
+            await self._assign_final_ids(choice)
         if is_resumed:
             await self._older.check_skipped_invoices(run, self._checked[-1])
         first_run = earlier[0] if earlier else run
+        # Only an id from the file's own column can have been used by an unrelated, earlier file.
         since = first_run.since if run.has_ids else 0
         return PreparedFile(self._checked[-1], run, since, is_resumed)
 
-    async def _settle_ids(self, choice: RunChoice) -> None:
+    async def _assign_final_ids(self, choice: RunChoice) -> None:
         """Parse the file for the last time, now that its run has begun, and give each paid line its payment's id."""
         self._paid = await self._register.paid(choice.run) if choice.run.listed else {}
         # Spend this run's ids for the lines that other files have paid, or release 0.1.0 would pay them again.
         await self._register.record((own_id, "paid by another file") for own_id in self._paid)
         difference = await self._compare(choice, is_final=True)
         if difference.gone and difference.unpaid:
-            # A paid line is missing from this version. It may have been paid after the user confirmed, so recheck.
+            # This version lacks a paid line. That line may have been paid only after the user confirmed, so ask again.
             self._check_answer(choice.earlier, difference, Overlap())
 
     async def _begin(self, choice: RunChoice) -> RunChoice | None:
-        """Compare the file with earlier payments, and record that its run begins. Return None to be tried again."""
+        """Compare the file with earlier payments, and record that its run begins.
+
+        Return the choice with the begun run, or None if `_try_open` has to start over.
+        """
         try:
             difference = await self._compare(choice, is_final=False)
         except MalformedError as error:
-            if await self._older.adopts(choice, VersionDifference(), None, self._min_hashes):
+            # The file may have been paid although it is malformed: by the first build, or under another name.
+            if await self._older.try_adopt(choice, VersionDifference(), None, self._min_hashes):
                 return None
             if not choice.run.has_ids and (copied := await self._find_copied(choice.run, None)):
                 raise ConfigError(
@@ -280,37 +301,43 @@ class _PaymentIntake:
                 ) from error
             raise
         checked = self._checked[-1]
-        is_whole = self._fingerprint.count > 0 and not checked.malformed
-        original = await self._register.original(self._fingerprint) if is_whole else None
+        is_well_formed = self._fingerprint.count > 0 and not checked.malformed
+        original = await self._register.original(self._fingerprint) if is_well_formed else None
         if original and self._try_adopt_original(original):
             return None
-        if await self._older.adopts(choice, difference, checked, self._min_hashes):
+        if await self._older.try_adopt(choice, difference, checked, self._min_hashes):
             return None
-        is_original = is_whole and original is None
+        is_original = is_well_formed and original is None
         if choice.run.has_ids:
             return await self._begin_with_ids(choice, difference, is_original=is_original)
         similar_runs = await self._register.runs_like([*self._min_hashes, *self._older.marks()])
-        as_copy = choose_run(similar_runs, self._version, run_name=self._run_name)
-        if as_copy.run.begun_at:
+        # The run that this file would get if it were a version of the similar file.
+        as_version = choose_run(similar_runs, self._version, run_name=self._run_name)
+        if as_version.run.begun_at:
             # Another command has begun to pay this file since we looked it up, so the caller has to choose again.
             return None
-        if similar_runs and await self._is_renamed_version(choice, as_copy, similar_runs[-1]):
+        if similar_runs and await self._is_renamed_version(choice, as_version, similar_runs[-1]):
             self._history = similar_runs
-            return await self._begin(as_copy)
+            return await self._begin(as_version)
         return await self._begin_without_ids(choice, difference, repeats=bool(similar_runs), is_original=is_original)
 
-    async def _is_renamed_version(self, choice: RunChoice, as_copy: RunChoice, similar_run: FileRun) -> bool:
-        """Return whether to treat this file as a version of a recent similar file, and so to pay it by `as_copy`."""
-        if choice.earlier or as_copy.run == choice.run:
+    async def _is_renamed_version(self, choice: RunChoice, as_version: RunChoice, similar_run: FileRun) -> bool:
+        """Return whether to record this file in the history of a recent similar file, whose last run is `similar_run`.
+
+        `choice` is the run that the file gets by its own bytes and name, and `as_version` the run that it gets in that
+        history. Without --run, the file normally stays apart, and overlap.py compares the two line by line.
+        """
+        if choice.earlier or as_version.run == choice.run:
             return False
         is_unknown_file = choice.run.number == 1
-        if not (as_copy.earlier or is_unknown_file):
+        if not (as_version.earlier or is_unknown_file):
             return False
         return bool(self._run_name) or await self._older.is_known_by_min_hashes(similar_run)
 
     async def _begin_with_ids(
         self, choice: RunChoice, difference: VersionDifference, *, is_original: bool
     ) -> RunChoice | None:
+        """Check a file with ids, and record that its run begins. Return None if `_try_open` must start over."""
         run = choice.run
         earlier = choice.earlier
         checked = self._checked[-1]
@@ -326,18 +353,21 @@ class _PaymentIntake:
         await self._register.record_ids(run, (event.id for batch in checked for event in batch.events))
         records = await self._prepare_records(run, is_original=is_original)
         run_name = RunName(self._register, run.name)
+        # With --run, the run also takes the next place in the list of that name's runs.
         turn += await run_name.next_entry(run, checked.sketch)
         while not (begun := await self._register.begin(run, [*records, *turn])):
             tried_turn = turn
             turn = await self._check_numbered_ids(run) + await run_name.next_entry(run, checked.sketch)
+            # An unchanged turn means that `begin` failed for another reason, so the caller must choose the run again.
             if turn == tried_turn:
                 return None
         return RunChoice(begun, earlier)
 
     async def _check_numbered_ids(self, run: FileRun) -> list[tuple[str, str]]:
-        """Check ids that are numbers for lost leading zeros. Return the run's *turn*, as (id, text) records.
+        """Check ids that are numbers for lost leading zeros. Return the run's turn, as (id, text) records.
 
         The ledger accepts each record once, so `run` cannot begin if another run with such ids begins after this check.
+        A file in which no id is a number needs no turn, and gets an empty list.
         """
         checked = self._checked[-1]
         if not any(is_number(event.id) for batch in checked for event in batch.events):
@@ -348,10 +378,15 @@ class _PaymentIntake:
         return [(entry_id, run.prefix) for entry_id in entry_ids]
 
     async def _has_new_payments(self, last: FileRun, difference: VersionDifference) -> bool:
-        """Return whether a file with ids has nothing to do with `last`, the latest run under its name."""
+        """Return whether a file with ids has nothing to do with `last`, the latest run under its name.
+
+        That needs ids that are all new. Even then, a file that mostly repeats the payments of a recent run may be a
+        second export of them.
+        """
         if not difference.has_new_ids or difference.has_unanswered_id:
             return False
         is_repeated = difference.is_repeated
+        # The lines that an unfinished run has not sent are not in the ledger, so compare with its checksums too.
         if not last.through_at and (theirs := await self._register.sketch(last)):
             is_repeated |= self._checked[-1].sketch.repeats(theirs)
         return not (is_repeated and last.begun_at > await self._register.fetch_recent_cutoff_ns())
@@ -361,7 +396,8 @@ class _PaymentIntake:
     ) -> RunChoice | None:
         """Compare a file without ids with recent files and those of its --run name, then record that its run begins.
 
-        The run claims the day's next *turn* (overlap.py). If another file claims that first, the comparison repeats.
+        The run claims the day's next turn. If another file claims that first, the comparison is repeated. Return None
+        if `_try_open` must start over. `repeats` says that a recent file has one of this file's min-hashes.
         """
         run = choice.run
         earlier = choice.earlier
@@ -369,12 +405,14 @@ class _PaymentIntake:
         recent = await self._older_files_to_compare(choice)
         comparison = OverlapSearch(recent, checked, choice, self._options)
         run_name = RunName(self._register, run.name)
+        # The older files that were paid under this --run name, and that share a line with this file.
         namesakes = await run_name.find_old_namesakes(run, checked, recent)
         turn = None
         records = None
         while True:
             await recent.read()
             runs = (file.run for file in recent.files.values())
+            # Another command has recorded a run of this file with the number that this run was to get, or a later one.
             is_overtaken = any(other.history == run.history and other.number >= run.number for other in runs)
             # An unchanged turn means that `begin` failed for another reason, so the caller must choose the run again.
             if recent.turn == turn or is_overtaken:
@@ -385,20 +423,21 @@ class _PaymentIntake:
             overlap = await comparison.overlap()
             await self._ask(choice, difference, overlap, repeats=repeats)
             if overlap.unfinished:
-                before = overlap
-                await self._take_over(comparison, before.unfinished)
+                before_takeover = overlap
+                await self._take_over(comparison, before_takeover.unfinished)
                 # A late request of those files may have paid a line before its id was spent.
                 overlap = await comparison.overlap()
-                if (overlap.paid, overlap.altered) != (before.paid, before.altered):
+                if (overlap.paid, overlap.altered) != (before_takeover.paid, before_takeover.altered):
                     await self._ask(choice, difference, overlap, repeats=repeats)
             records = records or await self._prepare_records(run, is_original=is_original)
-            listed = await self._register.record_paid(run, overlap.paid) if overlap.paid else run
-            entry = await run_name.next_entry(run, checked.sketch)
-            if begun := await self._register.begin(listed, [*records, *turn, *entry]):
+            run_to_begin = await self._register.record_paid(run, overlap.paid) if overlap.paid else run
+            name_entry = await run_name.next_entry(run, checked.sketch)
+            if begun := await self._register.begin(run_to_begin, [*records, *turn, *name_entry]):
                 return RunChoice(begun, earlier)
 
     async def _older_files_to_compare(self, choice: RunChoice) -> RecentFiles:
         """Return a RecentFiles that has read nothing yet, but has the files of which this one may be a copy."""
+        # If another file took over from the previous version, every file since then may have paid one of its lines.
         since = choice.earlier[-1].replaced_at if choice.earlier else 0
         recent = RecentFiles(self._client, self._register, deadline_s=self._options.patience_s, since=since)
         checked = self._checked[-1]
@@ -411,6 +450,7 @@ class _PaymentIntake:
         return recent
 
     async def _take_over(self, comparison: OverlapSearch, runs: Sequence[FileRun]) -> None:
+        """Spend the unpaid ids of the other files' `runs`, and tell the user of each that was not taken over before."""
         await comparison.take_over(runs)
         for run in runs:
             if not run.replaced_at:
@@ -421,9 +461,10 @@ class _PaymentIntake:
         return self._given.rows_fingerprint()
 
     async def _find_copied(self, run: FileRun, checked: CheckedBatches | None) -> FileRun | None:
-        """Return the run of another file with the same lines, and record that this file is its copy.
+        """Return the run of another file with the same lines, or None. Record that this file is a copy of that one.
 
         If the user now corrects a line, this file is no longer an exact copy, but must still be compared with that run.
+        `checked` is None if a malformed line has stopped the parsing.
         """
         copied = await self._copy_search().find(run, self._rows, checked)
         if copied:
@@ -436,11 +477,12 @@ class _PaymentIntake:
 
     async def _ask(self, choice: RunChoice, difference: VersionDifference, overlap: Overlap, *, repeats: bool) -> None:
         """Raise ConfigError if the user must first confirm the payments, or has misused --rest or --run."""
+        # Count the differences again, this time without the lines that other files have paid.
         if choice.earlier and overlap.paid:
             self._paid = overlap.paid
             difference = await self._compare(choice, is_final=False)
-        answers_overlap = overlap.related and self._options.rest
-        if choice.earlier or overlap.is_in_doubt or answers_overlap:
+        is_rest_for_overlap = overlap.related and self._options.rest
+        if choice.earlier or overlap.is_in_doubt or is_rest_for_overlap:
             self._check_answer(choice.earlier, difference, overlap)
         else:
             self._check_new(repeats=repeats)
@@ -452,6 +494,7 @@ class _PaymentIntake:
         """
         records = [await self._register.record_sketch(run, self._checked[-1].sketch), *self._key_records]
         if self._source is self._given:
+            # This record tells a later command to resume the run with the current parser.
             records.append((run.dialects_record_id, ""))
         if not run.has_ids:
             records.append((run.rows_record_id, self._rows.digest))
@@ -466,7 +509,8 @@ class _PaymentIntake:
     def _try_adopt_original(self, original: OriginalFile) -> bool:
         """Adopt the payment ids of `original`, an earlier file with the same payments, and return True.
 
-        Return False without a change if, for instance, this very file was begun before and so has ids already.
+        Return False without a change if an original is adopted already, if this very file is the original or was
+        begun before and so has its ids, or if the caller is legacy_api.py.
         """
         known = {original.content, *(run.content for run in self._history)}
         if self._original or self._version.content in known or self._options.is_lenient:
@@ -511,7 +555,8 @@ class _PaymentIntake:
     async def _compare(self, choice: RunChoice, *, is_final: bool) -> VersionDifference:
         """Parse the file and return how it differs from its earlier versions.
 
-        Each line that is already paid is given the id of that payment, so that sending it moves no money.
+        Each line that is already paid is given the id of that payment, so that sending it moves no money. `is_final`
+        is set once the run has begun. The unpaid ids of the earlier versions are then spent too.
         """
         self._source = await self._choose_parser(choice)
         if self._source is self._given and not self._original:
@@ -519,6 +564,7 @@ class _PaymentIntake:
         difference = await self._compare_versions(choice, is_final=is_final)
         if self._version.has_ids:
             paid = await self._older.paid_ids(self._source)
+            # `paid_ids` may have found that an older release paid the file. If that changes the parser, start over.
             if (await self._choose_parser(choice) is self._given) != (self._source is self._given):
                 return await self._compare(choice, is_final=is_final)
             if paid != self._paid:
@@ -530,6 +576,7 @@ class _PaymentIntake:
         return self._given if self._original else await self._older.reading(choice)
 
     async def _compare_versions(self, choice: RunChoice, *, is_final: bool) -> VersionDifference:
+        """Parse the file with the chosen parser, and match its lines with the payments of its earlier versions."""
         if not choice.earlier:
             await self._parse_file(choice.run)
             return VersionDifference()
@@ -539,33 +586,39 @@ class _PaymentIntake:
                 "payments have been made. "
                 "Put the id column back, or give the same --key and --run; nothing was sent"
             )
-        paid = self._earlier = EarlierPayments(self._options.exponents, has_ids=self._version.has_ids)
+        earlier_payments = self._earlier = EarlierPayments(self._options.exponents, has_ids=self._version.has_ids)
         try:
-            await paid.read(
+            await earlier_payments.read(
                 self._client, self._register, choice.earlier, deadline_s=self._options.patience_s, is_final=is_final
             )
             await self._parse_file(choice.run)
-            if not is_final or await paid.replace(self._client, self._options.patience_s):
-                return paid.difference()
+            if not is_final or await earlier_payments.replace(self._client, self._options.patience_s):
+                return earlier_payments.difference()
         finally:
             self._earlier = None
-            paid.close()
+            earlier_payments.close()
+        # A late request paid a line of an earlier version before its id was spent, so compare again.
         return await self._compare_versions(choice, is_final=True)
 
     async def _parse_file(self, run: FileRun) -> None:
+        """Make one pass over the file with the ids of `run`, and append its batches to `_checked`."""
         make_id = self._older.make_id(run)
         self._fingerprint = FileFingerprint()
         shift = self._source.shift
-        numbers = self._original.numbers() if self._original else None
+        original_lines = self._original.numbers() if self._original else None
         # A copy of `_original` takes that file's line numbers, so that its payments get the same ids.
-        number = (lambda _: next(numbers)) if numbers else shift.__add__
-        checked = await check_lines(self._source, form_of(self._options, run.prefix, make_id, number), self._on_batch)
+        id_number_of = (lambda _: next(original_lines)) if original_lines else shift.__add__
+        checked = await check_lines(
+            self._source, form_of(self._options, run.prefix, make_id, id_number_of), self._on_batch
+        )
         self._checked.append(checked)
 
     def _on_batch(self, batch: LineBatch) -> None:
         """Add a batch to the file's fingerprint, and give each line that is already paid the id of its payment."""
         payments = cast("list[Transfer]", batch.events)
         encode = msgspec.msgpack.encode
+        # The fingerprint covers a payment's content, any id of its own, and its metadata. The min-hashes cover only the
+        # content, and only a file without ids needs them.
         contents = contents_of(payments)
         if self._version.has_ids:
             contents = [content + encode(each.id) for content, each in zip(contents, payments, strict=True)]
@@ -581,12 +634,14 @@ class _PaymentIntake:
                     payments[place] = msgspec.structs.replace(payment, id=paid_id)
 
     def _paid_id(self, line: int, payment: Transfer) -> str | None:
+        """Return the id with which another file or an earlier version has paid this line, or None if it is unpaid."""
         paid_id = self._paid.get(payment.id)
         if self._earlier is None or (paid_id and not self._version.has_ids):
             return paid_id
         return self._earlier.take(line, msgspec.structs.replace(payment, id=paid_id) if paid_id else payment) or paid_id
 
     def _check_answer(self, earlier: Sequence[FileRun], difference: VersionDifference, overlap: Overlap) -> None:
+        """Raise a ConfigError that asks the user what to do, unless --rest has the right confirmation code."""
         rest = self._options.rest
         hint = self._older.hint
         has_skipped = self._checked[-1].malformed > 0

@@ -1,4 +1,7 @@
-"""Defines the options, given on the command line or in a TOML profile, that tell `raftpay pay` how to read a table."""
+"""Defines the options, given on the command line or in a TOML profile, that tell `raftpay pay` how to read a table.
+
+A *table* is a CSV file or a workbook. A *profile* is a file that saves these options, such as map.amount = "Betrag".
+"""
 
 import codecs
 import tomllib
@@ -46,6 +49,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def meaning(self) -> str:
         """A JSON text of the options that change which payments are read from a file, or "" if none of them is set."""
+        # This text becomes part of the digest by which the ledger recognises a file, so its form must not change.
         options = (
             self.map,
             self.set,
@@ -59,10 +63,13 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def check(self) -> None:
         """Raise ConfigError if the encoding is unknown, or if an option contains bytes that are not valid text."""
         try:
+            # Computing `meaning` encodes the options as JSON, which fails for undecodable bytes.
             assert self.meaning is not None
         except UnicodeError as error:
             raise ConfigError("--map, --set or --sheet has bytes that are not text in this locale") from error
         try:
+            # The first call refuses unknown names and codecs that are not for text, such as hex. It needs some bytes,
+            # since Python decodes b"" without the codec. The second refuses codecs that cannot escape invalid bytes.
             b"\0\0\0\0".decode(self.encoding or "utf-8")
             codecs.getincrementaldecoder(self.encoding or "utf-8")("surrogateescape").decode(b"")
         except (LookupError, ValueError) as error:

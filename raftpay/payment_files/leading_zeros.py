@@ -1,6 +1,7 @@
 """Stops a file whose ids a spreadsheet has changed, for example from 000101 to 101 or 101.0.
 
-The ledger would take such an id for a new one, and pay the line again.
+The ledger would take such an id for a new one, and pay the line again. So intake.py has a sample of the ids
+looked up in their other spellings, before a file whose ids are numbers is sent.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -31,6 +32,7 @@ class _Suspect(NamedTuple):
 
 
 def is_number(payment_id: str) -> bool:
+    """Return whether an id consists of digits, perhaps followed by ".0"."""
     return payment_id.removesuffix(".0").isdigit()
 
 
@@ -39,7 +41,8 @@ async def check_leading_zeros(
 ) -> None:
     """Raise ConfigError if a line was already paid under an id that differs only in leading zeros or a trailing ".0".
 
-    The lines of the `unfinished` runs count as paid, since they may be sent at any moment.
+    `unfinished` has the runs (the ledger's records of paying a file) that still have unanswered lines. Their lines
+    count as paid, since they may be sent at any moment. `name` is the file's path, for the message.
     """
     sample, numbered_count = _sample_of(batches)
     suspects = [_Suspect(line, payment, other) for line, payment in sample for other in _other_spellings(payment.id)]
@@ -96,18 +99,23 @@ def _other_spellings(payment_id: str) -> list[str]:
 async def _find_in_runs(
     payments: Mapping[str, Transfer], runs: Sequence[FileRun], register: FileRegister
 ) -> dict[str, str]:
+    """Return a phrase for each id of `payments` that one of the runs has for the same payer, payee and amount.
+
+    The runs' lines may not be in the ledger yet, so they are compared by the checksums that each run has stored.
+    """
     findings = {}
     for run in runs:
         sketch = await register.sketch(run) or Sketch()
-        keys = iter(sketch.keys)
+        checksums = iter(sketch.keys)
         async for ids in register.ids(run):
-            for other_id, key in zip(ids, keys, strict=False):
-                if other_id in payments and key in Sketch().add([payments[other_id]]).keys:
+            for other_id, checksum in zip(ids, checksums, strict=False):
+                if other_id in payments and checksum in Sketch().add([payments[other_id]]).keys:
                     findings[other_id] = f"has the id {other_id} in {named_runs([run])}"
     return findings
 
 
 async def _find_in_ledger(suspects: Sequence[_Suspect], client: AsyncClient) -> dict[str, str]:
+    """Return a phrase for each other spelling under which the ledger has the same payer, payee and amount."""
     with before_payments():
         records = await client.lookup_transfers([suspect.other_id for suspect in suspects])
     findings = {}

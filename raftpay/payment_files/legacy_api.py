@@ -1,8 +1,9 @@
 """Provides the Python API for paying files that the first build documented as `raftpay.ops.pay`.
 
-New programs should use `raftpay.payment_files`. This module is more lenient by default: malformed lines are reported
-while the other lines are paid, a line's id may be empty, and any currency code is accepted. If a file is submitted
-again, the summary counts all its lines again, and its new lines are paid without asking.
+*The first build* is a version of raftpay from before the final release 0.1.0. New programs should use
+`raftpay.payment_files`. This module is more lenient by default: malformed lines are reported while the other lines are
+paid, a line's id may be empty, and any currency code is accepted. If a file is submitted again, the summary counts all
+its lines again, and its new lines are paid without asking.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -47,18 +48,18 @@ class PayOptions:
 
     @property
     def run_name(self) -> str:
-        return _current(self).run_name
+        return _to_current_options(self).run_name
 
     @property
     def report_path(self) -> Path:
-        return _current(self).report_path
+        return _to_current_options(self).report_path
 
     def check(self) -> None:
         """Raise ConfigError if an option is out of range."""
-        _current(self).check()
+        _to_current_options(self).check()
 
 
-def _current(options: PayOptions) -> payment_files.PayOptions:
+def _to_current_options(options: PayOptions) -> payment_files.PayOptions:
     return payment_files.PayOptions(
         options.path,
         options.addresses,
@@ -87,12 +88,12 @@ class PayRun(payment_files.PayRun):
         on_acknowledged: Callable[[Acknowledgement], None] | None = None,
         on_notice: Callable[[str], None] | None = None,
     ) -> None:
-        super().__init__(_current(options), on_acknowledged=on_acknowledged, on_notice=on_notice)
+        super().__init__(_to_current_options(options), on_acknowledged=on_acknowledged, on_notice=on_notice)
 
 
 def check_file(options: PayOptions) -> Summary:
     """Check a file like `raftpay.payment_files.check_file`, but with the options of the earlier release."""
-    return payment_files.check_file(_current(options))
+    return payment_files.check_file(_to_current_options(options))
 
 
 def pay_file(
@@ -102,4 +103,4 @@ def pay_file(
     on_notice: Callable[[str], None] | None = None,
 ) -> Summary:
     """Pay a file like `raftpay.payment_files.pay_file`, but with the options of the earlier release."""
-    return payment_files.pay_file(_current(options), on_acknowledged=on_acknowledged, on_notice=on_notice)
+    return payment_files.pay_file(_to_current_options(options), on_acknowledged=on_acknowledged, on_notice=on_notice)

@@ -13,10 +13,13 @@ class Rejection(NamedTuple):
     id: str
     # The name of the ledger's result, or of one that forms.py defines, such as `line_malformed`.
     result: str
+    # The ISO 20022 reason code, such as AM05, or None if no code fits.
     iso_reason: str | None
+    # The explanation and advice for people.
     reason: str
 
 
+# A line's number, and what it was parsed into.
 ParsedLine = tuple[int, Transfer | Account | Rejection]
 
 
@@ -26,6 +29,7 @@ class LineBatch:
 
     # Batches are numbered from 1 in the order of the file.
     number: int
+    # The transfers or accounts of the valid lines.
     events: list[Transfer | Account] = field(default_factory=list)
     # The line number of each of `events`.
     lines: list[int] = field(default_factory=list)

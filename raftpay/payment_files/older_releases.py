@@ -1,5 +1,9 @@
 """Keeps `raftpay pay` from paying again what an older release of raftpay has paid. intake.py calls this module.
 
+A *run* is the record of paying one version of a file, in the *register* of files that the ledger holds. *The first
+build* is a version of raftpay from before the final release 0.1.0. Programs written for it use legacy_api.py, which
+sets `is_lenient`. They are not asked before its work is continued.
+
 | release | what it did differently |
 | --- | --- |
 | the first build | recorded no files in the ledger, and derived ids from the content of the lines (`LegacyIds`) |
@@ -44,10 +48,13 @@ from raftpay.payment_files.versions import SHOWN_MAX, MinHashes, RunChoice, Vers
 # A function that reads the file's batches from the start. Lines that have no id in the file get "" or a generated id.
 ReadBatches = Callable[[], Iterable[LineBatch]]
 
+# The length of a name's hash in `FileRun.adopted`.
 _KEY_DIGITS: Final = 8
 
 
 class _Line(NamedTuple):
+    """A line with its batch's number, its own number, and the id with which the first build would have sent it."""
+
     batch: int
     number: int
     payment: Transfer
@@ -81,7 +88,7 @@ class LegacyProgress:
         )
 
 
-def key_of(name: str) -> str:
+def _hash_of_name(name: str) -> str:
     """Return a short hash of a name. The ledger's record of a file stores it, because the name itself may not fit."""
     return digest(name)[:_KEY_DIGITS]
 
@@ -106,7 +113,7 @@ class LegacyAdoption:
 
     def is_own(self, run: FileRun) -> bool:
         """Return whether `run` continues payments that the first build began under this command's file or run name."""
-        return run.adopted in map(key_of, self._names)
+        return run.adopted in map(_hash_of_name, self._names)
 
     def name_of(self, run: FileRun) -> str | None:
         """Return the name from which the first build derived the ids that `run` uses, or None if it uses no such ids.
@@ -116,7 +123,7 @@ class LegacyAdoption:
         if not run.adopted:
             return None
         for name in (*self._names, run.name, run.file):
-            if key_of(name) == run.adopted:
+            if _hash_of_name(name) == run.adopted:
                 return name
         raise ConfigError(
             f"an early release of raftpay began this file as {run.name or run.file}, and the ids of its payments "
@@ -124,17 +131,20 @@ class LegacyAdoption:
         )
 
     async def find(self, read: ReadBatches) -> LegacyProgress | None:
-        """Return how far the first build got with the file, or None if it paid none of the lines."""
+        """Return how far the first build got with the file, or None if it paid none of the lines.
+
+        With `is_lenient` there is always a result, so that even a new file is paid with the first build's ids.
+        """
         for name in self._names:
             ids = LegacyIds(name, self._line_count)
             events = cast("Iterator[Transfer]", chain.from_iterable(batch.events for batch in read()))
             if self._has_ids:
                 events = (event for event in events if not event.id)
-            derived = map(ids.id_of, events)
-            while some := list(islice(derived, ITEMS_PER_REQUEST)):
+            legacy_ids = map(ids.id_of, events)
+            while id_batch := list(islice(legacy_ids, ITEMS_PER_REQUEST)):
                 with before_payments():
-                    found = await self._client.lookup_transfers(some)
-                if any(found):
+                    records = await self._client.lookup_transfers(id_batch)
+                if any(records):
                     return await self._measure_progress(read, name)
         return LegacyProgress(self._names[0]) if self._options.is_lenient else None
 
@@ -150,9 +160,11 @@ class LegacyAdoption:
 
         It could be next month's file, with some equal lines. Those lines would wrongly count as paid.
         """
+        # The confirmation code for --rest, formed as in confirmation.py.
         answer = f"{progress.unsent}-{run.content[:4]}"
         if self._options.is_lenient or self._options.rest == answer or self.was_interrupted(progress):
             return
+        # The file was paid in the last few days, and any unsent lines are at its end, as in an extended file.
         if not progress.has_gap and progress.paid_at > await self._register.fetch_recent_cutoff_ns():
             return
         more = progress.unsent - len(progress.shown)
@@ -168,7 +180,7 @@ class LegacyAdoption:
 
     async def adopt(self, progress: LegacyProgress, run: FileRun, read: ReadBatches) -> None:
         """Record that `run` continues the work of the first build, unless another command records a run first."""
-        run = replace(run, base=run.number, adopted=key_of(progress.name))
+        run = replace(run, base=run.number, adopted=_hash_of_name(progress.name))
         await self._register.record_ids(run, (line.id for line in self._lines(read, progress.name)))
         begun = await self._register.begin(run)
         # If every line was already sent, record that too. A file with an id column has to be sent again instead,
@@ -182,19 +194,23 @@ class LegacyAdoption:
             self._on_notice(f"{progress.sentence}. They are not paid again")
 
     async def _measure_progress(self, read: ReadBatches, name: str) -> LegacyProgress:
+        """Look up every line under the id that the first build derived from `name`, and count what became of it."""
         progress = LegacyProgress(name)
         # The previous line's batch number, and whether that line was sent.
-        before = (0, True)
+        previous = (0, True)
         remaining = self._lines(read, name)
         while lines := list(islice(remaining, ITEMS_PER_REQUEST)):
             with before_payments():
-                found = await self._client.lookup_transfers([line.id for line in lines])
-            unused = await self._unused([line.id for line, record in zip(lines, found, strict=True) if record is None])
-            for line, record in zip(lines, found, strict=True):
+                records = await self._client.lookup_transfers([line.id for line in lines])
+            unused = await self._find_unused(
+                [line.id for line, record in zip(lines, records, strict=True) if record is None]
+            )
+            for line, record in zip(lines, records, strict=True):
                 is_sent = line.id not in unused
                 progress.has_gap |= is_sent and progress.unsent > 0
-                progress.has_split_batch |= before == (line.batch, not is_sent)
-                before = (line.batch, is_sent)
+                # The batch is split if the previous line is in the same batch, and only one of the two was sent.
+                progress.has_split_batch |= previous == (line.batch, not is_sent)
+                previous = (line.batch, is_sent)
                 if record is not None and record.debit_account != FILES:
                     progress.paid += 1
                     progress.paid_at = max(progress.paid_at, record.timestamp)
@@ -208,12 +224,13 @@ class LegacyAdoption:
                         progress.shown.append(f"line {line.number}, not paid: {text}")
         return progress
 
-    async def _unused(self, ids: list[str]) -> set[str]:
+    async def _find_unused(self, ids: list[str]) -> set[str]:
         """Return those `ids` that the ledger has never seen. An id that it has refused does not count as unused."""
         if not ids:
             return set()
         with before_payments():
             numbers = (await self._client.create_transfers([id_probe(each) for each in ids])).numbers
+        # A probe has no amount, and the ledger checks the amount only if the id is unused.
         unused = CreateTransferResult.AMOUNT_INVALID
         return {each for each, number in zip(ids, numbers, strict=True) if number == unused}
 
@@ -247,7 +264,7 @@ class OlderReleases:
         self._register = register
         self._adoption = LegacyAdoption(given, client, register, on_notice)
         # Set if a line of the file is in the ledger with the id and content that releases up to 0.2.0 parsed from it.
-        self._was_paid_as_before = False
+        self._was_paid_by_old_parser = False
         # An extra sentence for the confirmation message, set if the first build may have begun this file.
         self.hint = ""
 
@@ -264,17 +281,18 @@ class OlderReleases:
     async def reading(self, choice: RunChoice) -> LineSource:
         """Return the parser to use for the file. If an older release began to pay the file, that release's is used."""
         given = self._given
-        before = self._given.legacy_reading()
-        if before is None:
+        old_parser = self._given.legacy_reading()
+        if old_parser is None:
+            # Releases up to 0.2.0 could not read this file at all.
             return given
         if choice.run.begun_at:
-            return given if await self._register.reads_dialects(choice.run) else before
+            return given if await self._register.reads_dialects(choice.run) else old_parser
         if choice.earlier and not given.has_ids and not await self._register.reads_dialects(choice.earlier[-1]):
             # An old release began the previous version. Read this one to the end to learn whether the two parsers
             # disagree on it. If they do, use the old parser, or unchanged lines would seem to have been edited.
             deque(given.read(self._form), maxlen=0)
-            return before if given.is_read_differently else given
-        return before if self._was_paid_as_before else given
+            return old_parser if given.is_read_differently else given
+        return old_parser if self._was_paid_by_old_parser else given
 
     async def paid_ids(self, source: LineSource) -> dict[str, str]:
         """Return {id in `source`: paid id} for the lines that were paid under the id that the other parser reads.
@@ -283,34 +301,37 @@ class OlderReleases:
         partly with each, before and after an upgrade. Call this after `source` has been read.
         """
         given = self._given
-        before = self._given.legacy_reading()
+        old_parser = self._given.legacy_reading()
         may_differ = given.is_read_differently or source is not given
-        if not (before and given.has_ids and may_differ):
+        if not (old_parser and given.has_ids and may_differ):
             return {}
         ids = dict[str, str]()
-        changed = self._changed(before)
-        while some := list(islice(changed, ITEMS_PER_REQUEST // 2)):
-            found = await lookup_payments(
-                self._client, [one.id for pair in some for one in pair], self._options.patience_s
+        changed = self._changed(old_parser)
+        while pairs := list(islice(changed, ITEMS_PER_REQUEST // 2)):
+            records = await lookup_payments(
+                self._client, [payment.id for pair in pairs for payment in pair], self._options.patience_s
             )
-            for (then, now), old, new in zip(some, found[::2], found[1::2], strict=True):
-                self._was_paid_as_before |= old is not None and content_of(old) == content_of(then)
-                own, other, paid = (now, then, old) if source is given else (then, now, new)
+            for (old_line, new_line), old_paid, new_paid in zip(pairs, records[::2], records[1::2], strict=True):
+                self._was_paid_by_old_parser |= old_paid is not None and content_of(old_paid) == content_of(old_line)
+                # `own` is the line as `source` reads it, `other` as the other parser does, and `paid` is what the
+                # ledger has under the id of `other`.
+                own, other, paid = (new_line, old_line, old_paid) if source is given else (old_line, new_line, new_paid)
                 if paid and is_same_payment(paid, other) and own.id != other.id:
                     ids[own.id] = other.id
         return ids
 
-    def _changed(self, before: LineSource) -> Iterator[tuple[Transfer, Transfer]]:
+    def _changed(self, old_parser: LineSource) -> Iterator[tuple[Transfer, Transfer]]:
         """Yield (old, new) transfers for each line whose id or content differs between the old and new parser."""
-        number = 0
-        now = None
-        today = self._given.read(self._form)
-        for line, then in before.read(self._form):
-            while number < line:
-                number, now = next(today, (line, None))
-            if isinstance(then, Transfer) and isinstance(now, Transfer):  # noqa: SIM102 - too long for one line
-                if (then.id, content_of(then)) != (now.id, content_of(now)):
-                    yield then, now
+        new_number = 0
+        new_line = None
+        new_lines = self._given.read(self._form)
+        for old_number, old_line in old_parser.read(self._form):
+            # Advance the current parser to the same line number.
+            while new_number < old_number:
+                new_number, new_line = next(new_lines, (old_number, None))
+            if isinstance(old_line, Transfer) and isinstance(new_line, Transfer):  # noqa: SIM102 - too long to join
+                if (old_line.id, content_of(old_line)) != (new_line.id, content_of(new_line)):
+                    yield old_line, new_line
 
     async def check_skipped_invoices(self, run: FileRun, checked: CheckedBatches) -> None:
         """Raise ConfigError if resuming `run` would pay a row that 0.11.0 has skipped as a possible total.
@@ -323,10 +344,11 @@ class OlderReleases:
         recorded = await self._register.sketch(run)
         if recorded is None:
             return
+        # The checksums of the payments that are read now, but were not read when the run began.
         unrecorded = Counter(checked.sketch.keys) - Counter(recorded.keys)
         lines = chain.from_iterable(batch.lines for batch in checked)
-        for line, key in zip(lines, checked.sketch.keys, strict=True):
-            if line in invoices and key in unrecorded:
+        for line, checksum in zip(lines, checked.sketch.keys, strict=True):
+            if line in invoices and checksum in unrecorded:
                 raise ConfigError(
                     f"{self._options.path}, line {line} was skipped when this file was first run, and is read as a "
                     "payment now. Nothing was sent. Delete each skipped line that you have paid in another file. If "
@@ -349,7 +371,7 @@ class OlderReleases:
         name = self._adoption.name_of(run)
         return None if name is None else LegacyIds(name, self._given.lines).id_of
 
-    async def adopts(
+    async def try_adopt(
         self, choice: RunChoice, difference: VersionDifference, checked: CheckedBatches | None, marks: MinHashes
     ) -> bool:
         """If the first build began to pay the file, record that the chosen run continues that work, and return True.
@@ -359,6 +381,7 @@ class OlderReleases:
         has_ids = self._given.has_ids
         if not self._may_lack_ids(checked):
             return False
+        # The file is parsed again as the first build did, unless that would give the batches of `checked`.
         read: ReadBatches = self._read_leniently
         if checked is not None and not (checked.malformed or self._given.is_read_differently):
             read = checked.__iter__
@@ -380,13 +403,18 @@ class OlderReleases:
         An empty id counts as malformed today, but that build may have paid the line.
         """
         if checked is None:
+            # The file has malformed lines, which may be empty cells of its id column.
             return self._given.has_ids
         return bool(checked.malformed or checked.made_ids or self._options.is_lenient)
 
     def _must_keep_versions(self, choice: RunChoice, difference: VersionDifference, progress: LegacyProgress) -> bool:
-        """Return whether to go on from recorded versions that have paid some lines. This may set `hint`."""
+        """Return whether to continue the file's recorded earlier versions, instead of adopting the first build's work.
+
+        Both have paid some of the lines. This may set `hint`.
+        """
         if all(run.adopted for run in choice.earlier):
-            # If they cover all payments of the first build, comparing with them also reveals edited lines.
+            # Those versions have the first build's ids. If they cover all of its payments, continue them, because a
+            # comparison with them also reveals edited lines.
             return progress.paid <= difference.paid and not self._options.is_lenient
         # The current ids have already paid some lines, and switching to the old ids would pay those again.
         if progress.paid and not any(map(self._adoption.is_own, choice.earlier)):
@@ -398,7 +426,8 @@ class OlderReleases:
         """Record a second run if the first build also began this file under its present name. Return whether it did.
 
         That build treated the same bytes under two names as two separate files. `run` is the run that was recorded
-        under the other name, and `number` is the number for the second run.
+        under the other name, and `number` is the number for the second run. It is recorded only if `run` has had every
+        line answered, and the first build was interrupted under this name. `is_lenient` waives both conditions.
         """
         is_lenient = self._options.is_lenient
         is_adopted_under_another_name = run.adopted and not self._adoption.is_own(run)

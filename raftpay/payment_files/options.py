@@ -1,4 +1,7 @@
-"""Defines the options of `raftpay pay` and `raftpay account load`, and the clocks by which dates are checked."""
+"""Defines the options of `raftpay pay` and `raftpay account load`, and the clocks by which dates are checked.
+
+*The first build*, for which two options exist, is a version of raftpay from before the final release 0.1.0.
+"""
 
 import time
 from collections.abc import Collection, Mapping, Sequence
@@ -83,6 +86,7 @@ class PayOptions:
 
     @property
     def report_path(self) -> Path:
+        # Without `report`, june.csv gets june.rejected.csv, and june.xlsx gets june.xlsx.rejected.csv.
         path = Path("stdin") if is_stream(self.path) else self.path
         return self.report or path.with_name(
             (path.stem if path.suffix.lower() == ".csv" else path.name) + ".rejected.csv"
@@ -131,14 +135,15 @@ class PayOptions:
 
 def machine_clock() -> LedgerClock:
     """Return this machine's time and zone, to validate a file while no node answers. Paying never relies on it."""
+    # The second field is the time zone, in minutes east of UTC.
     return LedgerClock(time.time_ns(), time.localtime().tm_gmtoff // 60)
 
 
 def due_clock(clock: LedgerClock) -> LedgerClock:
-    """Return the ledger's `clock` in the zone whose dates decide whether a payment is due.
+    """Return the ledger's `clock` in the time zone whose dates decide whether a payment is due.
 
-    That is the zone of the ledger's days. Until the ledger has one, a day has begun once it has in UTC or on this
-    machine. The time is the ledger's in both cases.
+    That is the time zone that is set for the ledger's days. If none is set, it is UTC or this machine's, whichever
+    reaches a new day first. The time itself is the ledger's in both cases.
     """
     if clock.has_offset:
         return clock

@@ -1,6 +1,10 @@
-"""Reads a total or doubtful row as a payment if the file's run or an earlier version has paid it.
+"""Makes a row that looks like a total count as a payment, if it has already been paid as one.
 
-An earlier release may have paid such a row. A user who was told that the row was not sent would pay it again.
+The reader of a table leaves out the rows that are totals or may be, such as "Total Fuels 60.00". An earlier release may
+have judged such a row differently, and paid it. A user who was now told that the row was not sent would pay it again.
+
+So intake.py calls `mark_paid_rows` before it parses a file. The rows are looked up among the payments of the file's
+*run*, which is the ledger's record of paying this version, and among those of its earlier versions.
 """
 
 from collections.abc import Collection, Mapping
@@ -25,18 +29,20 @@ async def mark_paid_rows(
 
     For a line that another file has paid, `paid_ids` maps the line's own id to the id of that payment.
     """
-    sendable = set(chain(*source.disputed)).intersection(source.left_out)
+    # The rows that are left out now, but that another release may have paid.
+    candidate_lines = set(chain(*source.disputed)).intersection(source.left_out)
     may_have_paid = choice.run.begun_at or choice.earlier
-    if not (sendable and may_have_paid):
+    if not (candidate_lines and may_have_paid):
         return
     options = source.options
     form = form_of(options, choice.run.prefix, number=lambda line: line + source.shift)
-    rows, unique_contents = _read_as_payments(source, form, sendable)
+    rows, unique_contents = _read_as_payments(source, form, candidate_lines)
     with closing(EarlierPayments(options.exponents, has_ids=source.has_ids)) as earlier:
         await earlier.read(client, register, choice.earlier, deadline_s=options.patience_s, is_final=False)
         earlier_ids = {
             line: earlier.take(line, row) for line, row in rows.items() if content_of(row) in unique_contents
         }
+    # Look up each row under the id that would have paid it: another file's, an earlier version's, or its own.
     ids = []
     for line, row in rows.items():
         ids.append(paid_ids.get(row.id) or earlier_ids.get(line) or row.id)
@@ -45,16 +51,18 @@ async def mark_paid_rows(
         records += await lookup_payments(client, ids[first : first + ITEMS_PER_REQUEST], options.patience_s)
     paid_lines = []
     for (line, row), record in zip(rows.items(), records, strict=True):
+        # Another file's payment was matched with the row before, and may differ from it, as in its reference.
         if record and (row.id in paid_ids or content_of(record) == content_of(row)):
             paid_lines.append(line)
     source.mark_paid(paid_lines)
 
 
 def _read_as_payments(source: LineSource, form: Form, lines: Collection[int]) -> tuple[dict[int, Transfer], set[bytes]]:
-    """Return these left-out rows as payments by line, and those of their contents that no ordinary line has.
+    """Parse the left-out rows on these `lines` as payments.
 
-    A subtotal of one line can have that line's content and id, and must not be matched with its payment. So a row with
-    the id of an ordinary line is omitted.
+    Return the payments by line number, and the `content_of` those whose content no ordinary line has. A subtotal of a
+    single line can have that line's content and id, and must not be matched with that line's payment. So a row with the
+    id of an ordinary line is omitted.
     """
     rows = {}
     for line, event in source.widest_reading().read(form):

@@ -1,4 +1,10 @@
-"""Loads from the register the files that were paid in the last few days, and looks up the payments of a file."""
+"""Loads from the register the files that were paid in the last few days, and looks up the payments of a file.
+
+overlap.py compares a file without ids with these files. The *register* is the ledger's records about payment files. A
+*run* is its record of paying one version of a file, and a run's *sketch* has short checksums of each payment. A *turn*
+is a record with the day's next number, which each file without ids writes as it begins. Only one file gets each number,
+so two files cannot begin unaware of each other.
+"""
 
 import re
 from collections import defaultdict
@@ -23,7 +29,9 @@ from raftpay.payment_files.register import (
 )
 from raftpay.payment_files.submitter import PaymentSubmitter, hold_status, id_probe
 
-# These match the ids of the register's records, which register.py lists.
+# These match the ids of the register's records, which register.py lists. The groups of _RECORD are the kind of record,
+# the file's history, the run's number, and ":sketch" if the record names the run's sketch. Those of _TURN are the day
+# and the turn's number, and that of _SKETCH_PIECE is the sketch's digest.
 _RECORD: Final = re.compile(r"(run|through|done|file):([0-9a-f]{32}):([0-9]+)(?:(:sketch)|:copy:[0-9]+)?").fullmatch
 _TURN: Final = re.compile(r"like:([0-9]+):0{16}([0-9]{8})").fullmatch
 _SKETCH_PIECE: Final = re.compile(r"ids:(.{32}):sketch:").match
@@ -41,29 +49,31 @@ class RecentFile(NamedTuple):
 async def lookup_payments(client: AsyncClient, ids: Sequence[str], deadline_s: float) -> list[TransferRecord | None]:
     """Return the payment made under each id, or None. For a refused id, return the payment made by its retry."""
     with before_payments():
-        found = list(await client.lookup_transfers(ids))
-        places = [place for place, record in enumerate(found) if _may_be_retried(record)]
+        records = list(await client.lookup_transfers(ids))
+        places = [place for place, record in enumerate(records) if _may_be_retried(record)]
         if places:
             _, current_ids = await PaymentSubmitter(client).pay(
                 [id_probe(ids[place]) for place in places], deadline_s=deadline_s
             )
             for place, record in zip(places, await client.lookup_transfers(current_ids), strict=True):
-                found[place] = record
-    return [record if is_payment(record) else None for record in found]
+                records[place] = record
+    return [record if is_payment(record) else None for record in records]
 
 
 def _may_be_retried(record: TransferRecord | None) -> bool:
+    """Return whether --retry-refused may have paid the line under another id. A refused id has no record."""
     return record is None or hold_status(record) == "expired"
 
 
 def _is_standing(record: TransferRecord) -> bool:
+    """Return whether the payment still counts, which an expired or voided hold does not."""
     return hold_status(record) not in ("expired", "voided")
 
 
 class RecentFiles:
     """Loads from the ledger the files that were paid in the last few days, with the checksums of their payments.
 
-    If the ledger time `since` lies before those days, the files are loaded from that time on.
+    If the ledger time `since` lies before those days, the files are loaded from that time on. 0 means no such time.
     """
 
     def __init__(self, client: AsyncClient, register: FileRegister, *, deadline_s: float, since: int = 0) -> None:
@@ -73,7 +83,7 @@ class RecentFiles:
         # The files are keyed by `FileRun.family`, which all versions of a file share.
         self.files: dict[tuple[str, int], RecentFile] = {}
         self._today = register.today
-        # The ledger time at which the first of those days began.
+        # The ledger time at which the first of the RECENT_DAYS days began.
         self.first_ns = (self._today - RECENT_DAYS + 1) * DAY_NS
         # All files that began from this ledger time on are loaded.
         self.loaded_from_ns = min(self.first_ns, since or self.first_ns)
@@ -92,11 +102,13 @@ class RecentFiles:
 
     async def read(self) -> None:
         """Load the runs that were recorded in the ledger since the last call."""
-        runs, parts = await self._read_records()
+        runs, pieces = await self._read_records()
+        # Later versions come first, so that only the latest sketch of each file is decoded.
         for run in sorted(runs, key=lambda run: -run.number):
             known = self.files.get(run.family)
             if known is None or known.run.number < run.number:
-                text = "".join(parts.get(run.sketch, ()))
+                text = "".join(pieces.get(run.sketch, ()))
+                # The pieces are missing if the sketch was stored before the records just read, or if there is none.
                 sketch = Sketch.decode(text) if digest(text) == run.sketch else await self.sketch_of(run)
                 self.files[run.family] = RecentFile(run, sketch)
 
@@ -105,32 +117,34 @@ class RecentFiles:
 
         Return the runs that began, ended or were copied, and the pieces of each new sketch's text by its digest.
         """
+        # The next three are keyed by a run's history and number.
         begun = dict[tuple[str, int], FileRun]()
-        ended = set[tuple[str, int]]()
-        sketches = dict[tuple[str, int], str]()
-        parts = defaultdict[str, list[str]](list)
+        ended_or_copied = set[tuple[str, int]]()
+        sketch_digests = dict[tuple[str, int], str]()
+        pieces = defaultdict[str, list[str]](list)
         query = AccountQuery(FILES, time_from=self._unread_from, direction="debit", limit=ITEMS_PER_REQUEST)
         with before_payments():
             async for record in self.client.iter_account_transfers(query):
                 self._unread_from = record.timestamp + 1
                 if piece := _SKETCH_PIECE(record.id):
-                    parts[piece[1]].append(record.reference)
+                    pieces[piece[1]].append(record.reference)
                 elif turn := _TURN(record.id):
                     day, number = map(int, turn.groups())
                     self._turns[day] = max(self._turns[day], number)
-                elif found := _RECORD(record.id):
-                    kind, history, run_number, is_sketch = found.groups()
-                    which = history, int(run_number)
+                elif match := _RECORD(record.id):
+                    kind, history, run_number, is_sketch = match.groups()
+                    run_key = history, int(run_number)
                     if is_sketch:
-                        sketches[which] = record.reference
+                        sketch_digests[run_key] = record.reference
                     elif kind == "run":
-                        begun[which] = run_of(*which, record)
+                        begun[run_key] = run_of(*run_key, record)
                     else:
-                        ended.add(which)
-        runs = [replace(run, sketch=sketches.get(which, "")) for which, run in begun.items()]
-        for history, number in sorted(ended - begun.keys()):
+                        ended_or_copied.add(run_key)
+        runs = [replace(run, sketch=sketch_digests.get(run_key, "")) for run_key, run in begun.items()]
+        # These runs began before the records just read, so they have to be looked up.
+        for history, number in sorted(ended_or_copied - begun.keys()):
             runs += (await self.register.runs_of(history))[number - 1 : number]
-        return runs, parts
+        return runs, pieces
 
     async def sketch_of(self, run: FileRun) -> Sketch:
         """Return the checksums of a run's payments. Older releases stored none, so they are then computed by lookups.
@@ -157,5 +171,5 @@ class RecentFiles:
         """Yield, in batches, the payments that these runs have made. Expired and voided holds are left out."""
         for run in versions:
             async for ids in self.register.ids(run):
-                found = await lookup_payments(self.client, ids, self.deadline_s)
-                yield list(filter(_is_standing, filter(None, found)))
+                records = await lookup_payments(self.client, ids, self.deadline_s)
+                yield list(filter(_is_standing, filter(None, records)))

@@ -4,8 +4,17 @@ From these records, a command on any machine learns whether a file is new, begun
 Being in the ledger, they always agree with it: a ledger restored from a backup has lost the records with the payments.
 
 A record is a transfer of amount 0 between two reserved accounts. Its id is the key and its reference is the value.
-`raftpay history raftpay:files` lists them. A *run* pays one version of a file, and a file's runs form its *history*.
-Below, CONTENT is the digest of a version's bytes, HISTORY is that of the first version, and N is a run's number:
+`raftpay history raftpay:files` lists them. intake.py reads and writes them before a file is sent, and run.py records
+the end.
+
+A *run* is the record of paying one version of a file, and a file's runs form its *history*. For example, wages.csv is
+paid (run 1), corrected (run 2), and filled with next month's wages under a new --run name (run 3). Runs 1 and 2 are
+versions of the same payments, a *family*, and run 3 begins another. A *sketch* has short checksums of each payment of a
+run. A *mark* is a hash by which a similar file is found (`MinHashes`). *The first build* is a version of raftpay from
+before the final release 0.1.0, which wrote no records.
+
+Below, CONTENT is the digest of a version's bytes, HISTORY is that of the first version, and N is a run's number. An id
+that ends in 1, 2, 3 … belongs to a list that is spread over as many records as it needs:
 
     file:CONTENT, name:NAME     -> HISTORY      the history that a file belongs to, by its bytes or else by its name
     run:HISTORY:1, 2, 3 …       -> CONTENT LINES HAS_IDS[:ADOPTED or :+LISTED] BASE NAME/FILE, see FileRun
@@ -62,6 +71,7 @@ from raftpay.payment_files.fingerprints import FileFingerprint, OriginalFile, Sk
 from raftpay.payment_files.ids import digest
 from raftpay.times import utc_text
 
+# Each record is a transfer from the account FILES to the account RUNS.
 FILES: Final = internal_accounts.FILES_ACCOUNT
 RUNS: Final = internal_accounts.RUNS_ACCOUNT
 CURRENCY: Final = internal_accounts.NO_CURRENCY
@@ -75,6 +85,7 @@ _NOT_STORED: Final = re.compile(
     r"\u205f-\u2064\u2066-\u206f\u3000\ud800-\uf8ff\ufeff\ufff9-\ufffb\U000110bd\U000110cd\U00013430-\U00013438"
     r"\U0001bca0-\U0001bca3\U0001d173-\U0001d17a\U000e0001\U000e0020-\U000e007f\U000f0000-\U0010ffff]"
 )
+# Matches the end of a name that `_hashed_name` has made.
 _HAS_HASH: Final = re.compile("~[0-9a-f]{12}$").search
 # One request looks up this many runs (records of paying a file), or this many records of a stored list.
 _RUNS_PER_REQUEST: Final = 200
@@ -86,11 +97,14 @@ DAY_NS: Final = 24 * HOUR_NS
 RECENT_DAYS: Final = 6
 # A file with skipped or refused lines is recognised for this many days if it comes back corrected.
 UNSETTLED_DAYS: Final = 90
+# The text of a `through` record if lines were rejected, and of a `done` record if some payments are holds.
 REFUSED: Final = "refused"
 _PENDING: Final = "pending"
+# The ends of the ids of two lists of runs: a day's runs whose ids are numbers, and the runs of a --run name.
 _NUMBERED: Final = ":numbered"
 NAMED: Final = ":named"
 _RUN: Final = "run:"
+# The ids of the records from which a FileRun is read. {} stands for HISTORY:N.
 _RUN_RECORD_IDS: Final = ("run:{}", "through:{}", "done:{}", "file:{}:sketch", "file:{}:replaced")
 # The advice for the user after the ledger has lost payments, which may already have been paid out by other systems.
 DATA_LOSS_ADVICE: Final = (
@@ -109,6 +123,7 @@ class FileRun:
     number: int
     # The digest of the file's bytes.
     content: str
+    # The highest line number that a generated id of this run can have.
     lines: int
     # Whether the file has an id column, or is paid with --key.
     has_ids: bool
@@ -116,11 +131,13 @@ class FileRun:
     base: int
     # The value of --run, or "".
     name: str = ""
+    # The file's name without its folder. The ledger stores only its first _FILE_NAME_MAX characters.
     file: str = ""
     # The ledger times at which the run began, had every line answered, and had every line paid; 0 means not yet.
     begun_at: int = 0
     through_at: int = 0
     done_at: int = 0
+    # Whether every line was answered, but some were refused or malformed and are still unpaid.
     has_refused: bool = False
     # Whether some of the payments are holds, which may have expired since the run was done.
     has_pending: bool = False
@@ -141,7 +158,7 @@ class FileRun:
 
     @property
     def family(self) -> tuple[str, int]:
-        """A key that is the same for the runs of all versions of one file."""
+        """A key that the runs of all versions of the same payments share: the history, and the first run's number."""
         return self.history, self.base
 
     @property
@@ -165,10 +182,11 @@ class FileRun:
     @property
     def ids_prefix(self) -> str:
         """The id prefix of the register records that list the ids of this run's payments."""
-        return f"ids:{self.content}{self._key}"
+        return f"ids:{self.content}{self._ids_suffix}"
 
     @property
-    def _key(self) -> str:
+    def _ids_suffix(self) -> str:
+        """The suffix that stores `listed` or else `adopted`, in the run's record and in the ids of its list of ids."""
         if self.listed:
             return f":+{self.listed}"
         return f":{self.adopted}" if self.adopted else ""
@@ -187,7 +205,8 @@ class FileRun:
 
     @property
     def text(self) -> str:
-        ids = f"{self.has_ids:d}{self._key}"
+        """The text of the record that begins the run, which `run_of` decodes."""
+        ids = f"{self.has_ids:d}{self._ids_suffix}"
         return f"{self.content} {self.lines} {ids} {self.base} {self.name}/{self.file[:_FILE_NAME_MAX]}"
 
 
@@ -231,6 +250,7 @@ def name_key(stored: str) -> bytes:
     """Return the same value for each form in which a --run name may be stored.
 
     Releases up to 0.10.0 also hashed a name if their Python did not know one of its characters, and wrote "_" for that.
+    So the value is always the hashed form, with "?" both for "_" and for every character outside ASCII.
     """
     hashed = stored if _HAS_HASH(stored) else _hashed_name(stored)
     return hashed.replace("_", "?").encode("ascii", errors="replace")
@@ -276,11 +296,12 @@ def _time_of(record: TransferRecord | None) -> int:
 
 
 def _line_ids(run: FileRun) -> Iterator[str]:
+    """Yield the id that the run generates for each line number. Line 1 is the header."""
     return (f"{run.prefix}:{line}" for line in range(2, run.lines + 1))
 
 
 def run_record(payment_id: str) -> str:
-    """Return the id of the register record for the file that generated `payment_id`. Arbitrary for any other id."""
+    """Return the id of the record of the run that generated `payment_id`. For any other id, it is meaningless."""
     return _RUN + payment_id.rpartition(":")[0]
 
 
@@ -290,11 +311,15 @@ def is_payment(record: TransferRecord | None) -> bool:
 
 
 def is_run(record: TransferRecord) -> bool:
+    """Return whether a transfer is the register's record that begins a run."""
     return record.id.startswith(_RUN) and record.debit_account == FILES
 
 
 def is_turn(record: TransferRecord) -> bool:
-    """Return whether a record only lists a run of one day or one name. After a restore, another run may take its id."""
+    """Return whether a record is only an entry in the list of one day's or one --run name's runs.
+
+    After a restore, another run may take the id of such an entry, so `reconcile` does not count that as a conflict.
+    """
     return record.debit_account == FILES and record.id.rpartition(":")[0].endswith((_NUMBERED, NAMED))
 
 
@@ -338,6 +363,7 @@ class FileRegister:
         # The file is looked up by its digests and by its name. The name is normalised, since macOS splits up accents.
         files = dict.fromkeys(["file:" + content, "file:" + (bytes_digest or content)])
         name_pointer = "name:" + digest(unicodedata.normalize("NFC", name))
+        # A *pointer* is the id of a record whose text is the file's HISTORY. The first one that exists counts.
         self._pointers = [*files, name_pointer]
         self._copy_record_id = f"{name_pointer}:copy"
         # The record ids that were not found when this file was looked up. `begin` creates them for later lookups.
@@ -363,12 +389,15 @@ class FileRegister:
         return await self._runs_at(self._pointers, self._pointers)
 
     async def runs_like(self, marks: Iterable[str]) -> list[FileRun]:
-        """Return the runs of a recent file that has a payment with one of the hashes `marks`, or an empty list."""
+        """Return the runs of a recent file that has a payment with one of the hashes `marks`, or an empty list.
+
+        The marks that have no record for today are remembered, so that `begin` records them for this file.
+        """
         await self._open_accounts()
         today = self.today
-        pointers = [f"like:{today - ago}:{mark}" for ago in range(RECENT_DAYS) for mark in marks]
-        own = [pointer for pointer in pointers if pointer.startswith(f"like:{today}:")]
-        return await self._runs_at(pointers, own)
+        pointers = [f"like:{today - days_ago}:{mark}" for days_ago in range(RECENT_DAYS) for mark in marks]
+        todays_pointers = [pointer for pointer in pointers if pointer.startswith(f"like:{today}:")]
+        return await self._runs_at(pointers, todays_pointers)
 
     async def fetch_recent_cutoff_ns(self) -> int:
         """Return the ledger time RECENT_DAYS days ago. Anything later counts as recent."""
@@ -387,26 +416,27 @@ class FileRegister:
             return True
         return run.name != "" and age_ns < HOUR_NS
 
-    async def _runs_at(self, pointers: Sequence[str], own: Sequence[str]) -> list[FileRun]:
+    async def _runs_at(self, pointers: Sequence[str], to_create: Sequence[str]) -> list[FileRun]:
         """Return a file's runs, finding the file by the first of the record ids `pointers` that exists in the ledger.
 
-        `own` is a subset of `pointers`. Its missing records are remembered, so that `begin` creates them.
+        `to_create` is a subset of `pointers`. Its missing records are remembered, so that `begin` creates them.
         """
-        found = dict(zip(pointers, await self.lookup(pointers), strict=True))
-        self._missing |= dict.fromkeys(pointer for pointer in own if found[pointer] is None)
-        history = next((record.reference for record in found.values() if record is not None), "")
+        records = dict(zip(pointers, await self.lookup(pointers), strict=True))
+        self._missing |= dict.fromkeys(pointer for pointer in to_create if records[pointer] is None)
+        history = next((record.reference for record in records.values() if record is not None), "")
         return await self.runs_of(history) if history else []
 
     async def runs_of(self, history: str) -> list[FileRun]:
+        """Return all runs of a history with their progress, oldest first."""
         runs = list[FileRun]()
         while True:
             # The first request asks for only a few runs, because most files have just one.
             numbers = range(len(runs) + 1, len(runs) + 1 + (_RUNS_PER_REQUEST if runs else 8))
-            found = await self.lookup(
-                [each.format(f"{history}:{number}") for number in numbers for each in _RUN_RECORD_IDS]
+            records = await self.lookup(
+                [id_form.format(f"{history}:{number}") for number in numbers for id_form in _RUN_RECORD_IDS]
             )
             for place, number in enumerate(numbers):
-                begun, *later = found[place * len(_RUN_RECORD_IDS) : (place + 1) * len(_RUN_RECORD_IDS)]
+                begun, *later = records[place * len(_RUN_RECORD_IDS) : (place + 1) * len(_RUN_RECORD_IDS)]
                 if begun is None:
                     return runs
                 runs.append(run_of(history, number, begun, later))
@@ -424,8 +454,8 @@ class FileRegister:
         chain += [register_record(note_id, text, flags=TransferFlag.LINKED) for note_id, text in notes]
         await self._write([*chain, register_record(f"run:{run.history}:{run.number}", run.text)])
         runs = await self.runs_of(run.history)
-        found = runs[run.number - 1] if len(runs) >= run.number else None
-        return found if found is not None and found.text == run.text else None
+        recorded = runs[run.number - 1] if len(runs) >= run.number else None
+        return recorded if recorded is not None and recorded.text == run.text else None
 
     async def record_ids(self, run: FileRun, ids: Iterable[str]) -> None:
         """Record the ids of the run's payments, so that a later version of the file can be compared with them."""
@@ -443,10 +473,13 @@ class FileRegister:
     async def paid(self, run: FileRun) -> dict[str, str]:
         """Read back what `record_paid` stored: a map from a line's id to the id with which another file has paid it."""
         paid = dict[str, str]()
-        own = _line_ids(run)
-        async for some in self._list(run.ids_prefix):
-            paid |= {its: listed for listed, its in zip(some, own, strict=False) if listed != its}
-        if next(own, None):
+        own_ids = _line_ids(run)
+        async for listed_ids in self._read_list(run.ids_prefix):
+            paid |= {
+                own_id: listed_id for listed_id, own_id in zip(listed_ids, own_ids, strict=False) if listed_id != own_id
+            }
+        # The list has an id for every line, so a shorter list has lost records.
+        if next(own_ids, None):
             raise ConfigError(
                 f"nothing was sent: the ledger has lost which lines of {run.file} other files paid. {DATA_LOSS_ADVICE}"
             )
@@ -456,61 +489,75 @@ class FileRegister:
         """Store the checksums of the run's payments. Return the (id, text) record that links them to the run."""
         text = sketch.encode()
         step = REFERENCE_LENGTH_MAX
-        name = digest(text)
-        await self._record_list(sketch_list_id(name), (text[at : at + step] for at in range(0, len(text), step)))
-        return f"file:{run.prefix}:sketch", name
+        sketch_digest = digest(text)
+        await self._record_list(
+            sketch_list_id(sketch_digest), (text[start : start + step] for start in range(0, len(text), step))
+        )
+        return f"file:{run.prefix}:sketch", sketch_digest
 
     async def sketch(self, run: FileRun) -> Sketch | None:
+        """Return the run's sketch, or None if it has none or some of the sketch's records are missing."""
         if not run.sketch:
             return None
-        text = "".join(["".join(pieces) async for pieces in self._list(sketch_list_id(run.sketch))])
+        text = "".join(["".join(pieces) async for pieces in self._read_list(sketch_list_id(run.sketch))])
         return Sketch.decode(text) if digest(text) == run.sketch else None
 
     async def record(self, notes: Iterable[tuple[str, str]]) -> None:
         """Write (id, text) pairs to the register, in as many requests as needed."""
-        left = (register_record(note_id, text) for note_id, text in notes)
-        while some := list(islice(left, ITEMS_PER_REQUEST)):
-            await self._write(some)
+        records = (register_record(note_id, text) for note_id, text in notes)
+        while batch := list(islice(records, ITEMS_PER_REQUEST)):
+            await self._write(batch)
 
     async def original(self, payments: FileFingerprint) -> OriginalFile | None:
         """Return the first file that contained exactly these payments, or None if there was none."""
-        (found,) = await self.lookup([f"file:{payments.digest}:same"])
-        if found is None:
+        (record,) = await self.lookup([f"file:{payments.digest}:same"])
+        if record is None:
             return None
-        content, lines, has_jumps = found.reference.split(" ")
+        content, lines, has_jumps = record.reference.split(" ")
         jumps = array("Q")
         if has_jumps == "1":
-            async for some in self._list(f"ids:{content}:at:{payments.digest[:12]}"):
-                jumps.extend(map(int, some))
+            async for items in self._read_list(f"ids:{content}:at:{payments.digest[:12]}"):
+                jumps.extend(map(int, items))
         return OriginalFile(content, int(lines), jumps)
 
     async def record_original(self, run: FileRun, payments: FileFingerprint) -> tuple[str, str]:
         """Return the (id, text) record that marks the run's file as the first one with exactly these payments."""
+        # A copy needs this file's line numbers to generate the same ids. *Jumps* are the gaps in those numbers.
         has_jumps = any(payments.jumps) and not run.has_ids
         if has_jumps:
             await self._record_list(f"ids:{run.content}:at:{payments.digest[:12]}", map(str, payments.jumps))
         return f"file:{payments.digest}:same", f"{run.content} {run.lines} {has_jumps:d}"
 
     async def has_all_history(self) -> bool:
-        """Return whether a search by reference can be answered now. After a lazy restore, it waits for all history."""
+        """Return whether the node has all of the ledger's old transfers, and so can search by reference at once.
+
+        A node that is still fetching them, as after a lazy restore, makes such a search wait.
+        """
         with before_payments():
             return (await self._client.status()).history is None
 
     async def has_left_out_only_totals(self, run: FileRun) -> bool:
-        """Return whether the run is fully paid, and was begun by 0.10.0 or later, which record the digest of rows."""
+        """Return whether the run is known to have left out no row of its file except totals.
+
+        That holds if it is fully paid, and was begun by 0.10.0 or later. Only those releases record the digest of rows.
+        """
         return None not in await self.lookup([run.rows_record_id, f"done:{run.prefix}"])
 
     async def runs_with_sketch(self, digests: Sequence[str]) -> list[FileRun]:
-        """Return the latest runs whose sketch has one of these digests, without their progress."""
+        """Return the latest runs whose sketch has one of these digests. Only each run's start record is read."""
         stored = await self.lookup([sketch_piece_id(name, 1) for name in digests])
         runs = list[FileRun]()
         # A run begins after its sketch is stored, so the search needs no older history.
-        for name, since in {name: one.timestamp for name, one in zip(digests, stored, strict=True) if one}.items():
+        stored_at = {name: piece.timestamp for name, piece in zip(digests, stored, strict=True) if piece}
+        for name, since in stored_at.items():
             runs += await self.runs_with_note("sketch", name, time_from=since)
         return runs
 
     async def runs_with_note(self, kind: str, text: str, *, time_from: int = 0) -> list[FileRun]:
-        """Return the latest runs whose record file:HISTORY:N:KIND has this text, newest first and without progress."""
+        """Return the latest runs whose record file:HISTORY:N:KIND has this text, newest first.
+
+        Only each run's start record is read, so the runs lack their sketch and the times at which they ended.
+        """
         hits = await self.search(f"file:{{}}:{kind}", text, time_from=time_from, count_max=_RUNS_PER_REQUEST)
         begun = await self.lookup([f"run:{hit.prefix}" for hit in hits])
         return [run_of(hit.history, hit.number, record) for hit, record in zip(hits, begun, strict=True) if record]
@@ -524,9 +571,9 @@ class FileRegister:
         hits = list[RunHit]()
         with before_payments():
             async for record in self._client.iter_transfers(query):
-                found = re.fullmatch(pattern.format("([0-9a-f]+):([0-9]+)"), record.id)
-                if found and record.debit_account == FILES:
-                    hits.append(RunHit(found[1], int(found[2]), record.id))
+                match = re.fullmatch(pattern.format("([0-9a-f]+):([0-9]+)"), record.id)
+                if match and record.debit_account == FILES:
+                    hits.append(RunHit(match[1], int(match[2]), record.id))
                 if len(hits) == count_max:
                     break
         return hits
@@ -562,30 +609,34 @@ class FileRegister:
         today, in case the other command started before midnight.
         """
         await self._open_accounts()
-        begun = list[str]()
+        run_prefixes = list[str]()
         next_ids = []
         for day in (self.today - 1, self.today):
             prefix = f"ids:{digest(str(day))}{_NUMBERED}"
-            entries = [entry async for some in self._list(prefix) for entry in some]
+            entries = [entry async for items in self._read_list(prefix) for entry in items]
             next_ids.append(f"{prefix}:{len(entries) + 1}")
-            begun += entries
-        through = await self.lookup([f"through:{prefix}" for prefix in begun])
-        unfinished = {prefix for prefix, record in zip(begun, through, strict=True) if record is None}
+            run_prefixes += entries
+        through = await self.lookup([f"through:{prefix}" for prefix in run_prefixes])
+        unfinished = {prefix for prefix, record in zip(run_prefixes, through, strict=True) if record is None}
         histories = sorted({prefix.partition(":")[0] for prefix in unfinished})
         runs = [run for history in histories for run in await self.runs_of(history)]
         return [run for run in runs if run.prefix in unfinished], next_ids
 
     async def record_copy(self, run: FileRun) -> None:
-        """Record that this file copies the run, so that the next days' files and this one's edits are compared too."""
+        """Record that this file is a copy of the run's file.
+
+        The run then counts as recent again, and a later file with this file's name is compared with it even if it was
+        edited.
+        """
         await self._open_accounts()
         await self.record([(f"file:{run.prefix}:copy:{self.today}", ""), (self._copy_record_id, run.prefix)])
 
     async def runs_copied_by_name(self) -> list[FileRun]:
         """Return the run that a file of this name was found to copy, or an empty list."""
-        (found,) = await self.lookup([self._copy_record_id])
-        if found is None:
+        (record,) = await self.lookup([self._copy_record_id])
+        if record is None:
             return []
-        history, number = found.reference.split(":")
+        history, number = record.reference.split(":")
         return (await self.versions_from(history, int(number)))[:1]
 
     async def reads_dialects(self, run: FileRun) -> bool:
@@ -593,26 +644,29 @@ class FileRegister:
         return (await self.lookup([run.dialects_record_id]))[0] is not None
 
     async def _record_list(self, prefix: str, items: Iterable[str]) -> None:
+        """Store items without spaces in the records PREFIX:1, PREFIX:2 and so on."""
         await self._open_accounts()
         await self.record((f"{prefix}:{number}", text) for number, text in enumerate(_packed(items), 1))
 
     async def ids(self, run: FileRun) -> AsyncIterator[list[str]]:
         """Yield the ids of the run's payments in batches, in the order of the file."""
+        # Ids that come from line numbers alone are not stored.
         if not (run.has_ids or run.adopted or run.listed):
             computed = _line_ids(run)
-            while some := list(islice(computed, ITEMS_PER_REQUEST)):
-                yield some
+            while batch := list(islice(computed, ITEMS_PER_REQUEST)):
+                yield batch
             return
-        async for some in self._list(run.ids_prefix):
-            yield some
+        async for batch in self._read_list(run.ids_prefix):
+            yield batch
 
-    async def _list(self, prefix: str) -> AsyncIterator[list[str]]:
+    async def _read_list(self, prefix: str) -> AsyncIterator[list[str]]:
+        """Yield, in batches, the items that `_record_list` has stored under this prefix."""
         for first in count(1, _RUNS_PER_REQUEST):
-            found = await self.lookup([f"{prefix}:{number}" for number in range(first, first + _RUNS_PER_REQUEST)])
-            given = (item for record in filter(None, found) for item in record.reference.split(" "))
-            while some := list(islice(given, ITEMS_PER_REQUEST)):
-                yield some
-            if found[-1] is None:
+            records = await self.lookup([f"{prefix}:{number}" for number in range(first, first + _RUNS_PER_REQUEST)])
+            items = (item for record in filter(None, records) for item in record.reference.split(" "))
+            while batch := list(islice(items, ITEMS_PER_REQUEST)):
+                yield batch
+            if records[-1] is None:
                 return
 
     async def resume(self, run: FileRun) -> None:
@@ -649,12 +703,12 @@ class FileRegister:
 
     async def lookup(self, ids: Sequence[str]) -> list[TransferRecord | None]:
         """Return the register's record with each id, or None."""
-        found = list[TransferRecord | None]()
+        records = list[TransferRecord | None]()
         with before_payments():
             for first in range(0, len(ids), ITEMS_PER_REQUEST):
-                found += await self._client.lookup_transfers(ids[first : first + ITEMS_PER_REQUEST])
+                records += await self._client.lookup_transfers(ids[first : first + ITEMS_PER_REQUEST])
         # Ignore transfers that are not register records, since an ordinary payment may happen to have such an id.
-        return [None if is_payment(record) else record for record in found]
+        return [None if is_payment(record) else record for record in records]
 
     async def _write(self, notes: Sequence[Transfer]) -> None:
         with before_payments():
@@ -666,11 +720,11 @@ def is_restored(error: BaseException | None) -> bool:
     return error is not None and (isinstance(error, BooksRestored) or is_restored(error.__cause__))
 
 
-def data_loss_error(found: str) -> OutcomeUnknown:
-    """Return the error for a run during which the ledger was restored or failed over. `found` is the evidence."""
+def data_loss_error(evidence: str) -> OutcomeUnknown:
+    """Return the error for a command during which the ledger was restored or failed over."""
     return OutcomeUnknown(
         f"the ledger was restored or a standby was promoted while this file was sent, so lines that were confirmed may "
-        f"be missing ({found}). {DATA_LOSS_ADVICE}. Then run the same command again: it sends the missing lines"
+        f"be missing ({evidence}). {DATA_LOSS_ADVICE}. Then run the same command again: it sends the missing lines"
     )
 
 

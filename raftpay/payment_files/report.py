@@ -1,8 +1,8 @@
 """Writes the report of rejected lines: a CSV file with each line's number, id, result, ISO 20022 code and advice.
 
 Rejections are appended to REPORT.partial as they arrive, so they can be read even if the command is killed. Once the
-whole file is processed, they replace the previous report. The partial file may also have lines of other runs, which
-were interrupted or run at the same time. So each run makes its report from a private copy of its own lines.
+whole file is processed, they replace the previous report. The partial file may also have lines of other commands, which
+were interrupted or run at the same time. So each command makes its report from a private copy of its own lines.
 
 The ledger has kept no reason for a line that an early release refused, and answers only `id_already_failed`. The reason
 is then copied from the previous report. Losing a report never affects what is paid.
@@ -33,7 +33,7 @@ _FAILED_BEFORE: Final = CreateTransferResult.ID_ALREADY_FAILED.wire_name
 
 
 class RejectionReport:
-    """Writes the rejected lines of one run to `path`. Raises ConfigError if a file there is not such a report."""
+    """Writes one command's rejected lines to `path`. Raises ConfigError if a file there is not such a report."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -42,13 +42,14 @@ class RejectionReport:
         self._earlier: dict[str, Rejection] = {}
         if not os.access(path.parent, os.W_OK):
             raise ConfigError(f"the report {path} cannot be written in that folder: name another with --report")
-        for found in (self.path, self.partial_path):
+        for report_file in (self.path, self.partial_path):
             # The new report will replace this path, which must not happen to a link or to a device like /dev/null.
-            if found.is_symlink() or (found.exists() and not found.is_file()):
-                raise ConfigError(f"the report {found} is not a regular file: name another with --report")
-            self._read_earlier(found)
+            if report_file.is_symlink() or (report_file.exists() and not report_file.is_file()):
+                raise ConfigError(f"the report {report_file} is not a regular file: name another with --report")
+            self._read_earlier(report_file)
         # The partial file and then the private copy, once there is a rejection.
         self._files: list[TextIO] = []
+        # The number of rejections that this command has written.
         self.count = 0
         # The error that stopped the report from being written, or "". It is not raised, because a full disk must not
         # stop payments.
@@ -76,6 +77,7 @@ class RejectionReport:
         self.count += len(rows)
 
     def _open(self) -> list[TextIO]:
+        """Return the partial file and the private copy. The first call opens them, and writes any missing header."""
         if not self._files:
             _cut_torn_line(self.partial_path)
             self._files.append(self.partial_path.open("a", encoding="utf-8", newline=""))
@@ -87,7 +89,10 @@ class RejectionReport:
         return self._files
 
     def finish(self) -> Path | None:
-        """Replace the old report with the new one. Return its path, or None if no line was rejected."""
+        """Replace the old report with the new one. Return its path, or None if no line was rejected.
+
+        After a write error (`trouble`), return the partial file's path instead, or None if nothing was written to it.
+        """
         try:
             if not self.trouble:
                 return self._replace()
@@ -102,10 +107,10 @@ class RejectionReport:
             self.path.unlink(missing_ok=True)
             self.partial_path.unlink(missing_ok=True)
             return None
-        _, own = self._files
-        own.seek(0)
+        _, private_copy = self._files
+        private_copy.seek(0)
         with replace_atomically(self.path) as new:
-            shutil.copyfileobj(own.buffer, new)
+            shutil.copyfileobj(private_copy.buffer, new)
         self.partial_path.unlink(missing_ok=True)
         return self.path
 
@@ -116,6 +121,7 @@ class RejectionReport:
                 self._files.pop().close()
 
     def _read_earlier(self, path: Path) -> None:
+        """Load the reasons from an earlier report, if there is one. Raises ConfigError if the file is not a report."""
         try:
             file = path.open(encoding="utf-8", errors="replace", newline="")
         except FileNotFoundError:
@@ -138,6 +144,7 @@ class RejectionReport:
                     if len(row) == len(COLUMNS) and len(self._earlier) < EARLIER_MAX:
                         _, given_id, result, iso_reason, reason = map(csv_writer.unescape_cell, row)
                         if result != _FAILED_BEFORE:
+                            # The line number 0 is a placeholder, which `explain` replaces.
                             self._earlier[given_id] = Rejection(0, given_id, result, iso_reason or None, reason)
 
 

@@ -2,6 +2,10 @@
 
 This is the library behind `raftpay pay`, `raftpay account load` and the demo. intake.py validates the file and decides
 what is left to pay, the worker pool sends it, and this module counts the results in the order of the file.
+
+`PayRun` is one execution of such a command. A `FileRun`, called `run` below, is something else: the ledger's record of
+paying one version of a file, which a later command may resume. A *table* is a CSV file or a workbook of payments, and a
+*message* is an ISO 20022 file.
 """
 
 import asyncio
@@ -37,6 +41,7 @@ from raftpay.payment_files.summary import Acknowledgement, Summary
 from raftpay.payment_files.worker_pool import NOTICE_INTERVAL_S, PoolEnding, WorkerPool, WorkerPoolOptions
 from raftpay.protocol import LedgerClock
 
+# The longest wait for an answer that the command can do without.
 _OPTIONAL_QUERY_S_MAX: Final = 3.0
 _OPEN_LOSS: Final = (
     "Do not retry the rejected lines or pay them in another way yet: a recovery may have lost these very payments. "
@@ -117,19 +122,19 @@ def _interrupts_deferred() -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    before = signal.getsignal(signal.SIGINT)
-    came = False
+    previous_handler = signal.getsignal(signal.SIGINT)
+    was_interrupted = False
 
-    def note(_number: int, _frame: FrameType | None) -> None:
-        nonlocal came
-        came = True
+    def note_interrupt(_number: int, _frame: FrameType | None) -> None:
+        nonlocal was_interrupted
+        was_interrupted = True
 
-    signal.signal(signal.SIGINT, note)
+    signal.signal(signal.SIGINT, note_interrupt)
     try:
         yield
     finally:
-        signal.signal(signal.SIGINT, before)
-    if came:
+        signal.signal(signal.SIGINT, previous_handler)
+    if was_interrupted:
         signal.raise_signal(signal.SIGINT)
 
 
@@ -164,11 +169,13 @@ class PayRun:
     ) -> None:
         options.check()
         self._options = options
+        # Whether the currencies' decimals that the ledger records have been added to the options.
         self._knows_units = False
         self._form = form_of(options)
         self._on_acknowledged = on_acknowledged
         self._on_notice = on_notice or (lambda _: None)
-        self._opening: asyncio.Task[PreparedFile] | None = None
+        # The task that validates the file and records it in the ledger. `stop` cancels it.
+        self._preparation: asyncio.Task[PreparedFile] | None = None
         self._pool: WorkerPool | None = None
         # Set by `stop`, which may be called before the worker pool exists.
         self._is_stopping = False
@@ -176,7 +183,8 @@ class PayRun:
         self.summary = Summary()
         # This is set only if the file is an ISO 20022 message, whose status report needs the result of every payment.
         self._message: MessageSource | None = None
-        # Answered batches wait here for earlier ones, so that the report is in the order of the file.
+        # Answered batches wait here, by number, until all earlier ones are answered, so that the report is in the order
+        # of the file. `_next_number` is the batch to report next.
         self._unordered: dict[int, tuple[LineBatch, list[Rejection]]] = {}
         self._next_number = 1
         # For the progress bar: the byte offset in the file up to which all lines are answered, and the file's size.
@@ -201,8 +209,8 @@ class PayRun:
         self._is_stopping = True
         if self._pool is not None:
             self._pool.stop()
-        elif self._opening is not None:
-            self._opening.cancel()
+        elif self._preparation is not None:
+            self._preparation.cancel()
 
     async def pay(self) -> Summary:
         """Send the file to the ledger and return the summary, whose `ending` says whether the whole file was processed.
@@ -237,7 +245,9 @@ class PayRun:
         return self.summary
 
     async def _open(self, source: LineSource, client: AsyncClient) -> PreparedFile:
+        """Validate the file, and record in the ledger that its payment begins."""
         if not self._knows_units and (self._options.exponents or self._options.own_currencies):
+            # The cluster did not answer at first. Now only check that the given decimals agree with the ledger's.
             try:
                 self._options.with_units(await client.units())
             except Rejected as error:
@@ -249,43 +259,46 @@ class PayRun:
         return await prepare_file(source, client, self._on_notice)
 
     async def _open_and_pay(self, source: LineSource) -> None:
+        """Connect, prepare the file and send it. Return early if `stop` is called during the preparation."""
         options = self._options
         async with AsyncClient(
             options.addresses, deadline_s=options.patience_s, certificate=options.certificate
         ) as client:
-            self._opening = asyncio.ensure_future(self._open(source, client))
+            self._preparation = asyncio.ensure_future(self._open(source, client))
             if self._is_stopping:
-                self._opening.cancel()
+                self._preparation.cancel()
             try:
-                await asyncio.wait([self._opening], timeout=NOTICE_INTERVAL_S)
-                if not self._opening.done():
+                await asyncio.wait([self._preparation], timeout=NOTICE_INTERVAL_S)
+                if not self._preparation.done():
                     self._on_notice("still checking the file, and asking the ledger what it knows of it")
-                opened = await self._opening
+                prepared = await self._preparation
             except asyncio.CancelledError:
-                await cancel_and_wait(self._opening)
+                await cancel_and_wait(self._preparation)
                 if not self._is_stopping:
                     raise
                 return
             try:
-                await self._pay(opened, client)
+                await self._pay(prepared, client)
                 if options.noun is Noun.PAYMENTS and self.summary.ending == "done" and self.summary.rejected:
                     await self._warn_of_open_loss(client)
             finally:
-                opened.batches.close()
+                prepared.batches.close()
                 self._report.close()
 
-    async def _pay(self, opened: PreparedFile, client: AsyncClient) -> None:
-        self.summary.made_ids = opened.batches.made_ids
-        if opened.run is not None:
-            await self._pay_table(opened, opened.run, client)
+    async def _pay(self, prepared: PreparedFile, client: AsyncClient) -> None:
+        """Send the batches, and then finish as the kind of file requires: a table, a message or a file of accounts."""
+        self.summary.made_ids = prepared.batches.made_ids
+        if prepared.run is not None:
+            await self._pay_table(prepared, prepared.run, client)
             return
-        await self._work(opened)
+        await self._work(prepared)
         if self._message is not None:
             await self._end_message(self._message, client)
         elif self.summary.ending == "done" and self.summary.workers_replaced:
-            await self._check_accounts(opened, client)
+            await self._check_accounts(prepared, client)
 
-    async def _pay_table(self, opened: PreparedFile, run: FileRun, client: AsyncClient) -> None:
+    async def _pay_table(self, prepared: PreparedFile, run: FileRun, client: AsyncClient) -> None:
+        """Send a table unless it is fully paid. If every line is answered, record that in the ledger."""
         summary = self.summary
         is_lenient = self._options.is_lenient
         summary.file = run.file
@@ -298,11 +311,11 @@ class PayRun:
             # Remove any old report, because the lines that it lists may have been paid from another machine since.
             self._close_report(is_whole=True)
             return
-        await self._work(opened)
-        # This command is a repeat if an earlier one paid every line, or had every line answered and some are still
-        # rejected. `exists` alone proves nothing, since a batch that is resent after a lost reply gets it too.
-        was_through = run.done_at > 0 or (run.through_at > 0 and summary.rejected > 0)
-        summary.is_repeat = was_through and not summary.created and not self._options.is_retry
+        await self._work(prepared)
+        # This command only repeats an earlier one if that paid every line, or had every line answered and some are
+        # still rejected. `exists` alone proves nothing, since a batch that is resent after a lost reply gets it too.
+        had_ended_before = run.done_at > 0 or (run.through_at > 0 and summary.rejected > 0)
+        summary.is_repeat = had_ended_before and not summary.created and not self._options.is_retry
         if summary.ending != "done":
             return
         if summary.is_repeat and not (summary.rejected or is_lenient):
@@ -312,12 +325,16 @@ class PayRun:
         await _finish(register.finish(run, has_refused=summary.rejected > 0, has_pending=summary.has_pending))
 
     async def _warn_of_open_loss(self, client: AsyncClient) -> None:
-        """A line may be refused only because a recovery has lost its funding, and have been paid before that loss."""
+        """Warn against retrying the rejected lines if a recovery may have lost payments that are not reconciled yet.
+
+        Such a line may have been paid before the loss, and be refused now only because its funding was lost too.
+        """
         with suppress(ClientError):
             if any(loss.is_open for loss in await client.losses(deadline_s=_OPTIONAL_QUERY_S_MAX)):
                 self._on_notice(_OPEN_LOSS)
 
     async def _end_message(self, message: MessageSource, client: AsyncClient) -> None:
+        """Complete the summary of an ISO 20022 message. If every payment is answered, record that in the ledger."""
         summary = self.summary
         summary.file = f"MsgId {message.message.id}"
         summary.is_message = True
@@ -328,38 +345,40 @@ class PayRun:
             if summary.is_repeat and not summary.rejected:
                 summary.ending = "done_before"
 
-    async def _check_accounts(self, opened: PreparedFile, client: AsyncClient) -> None:
+    async def _check_accounts(self, prepared: PreparedFile, client: AsyncClient) -> None:
         """Check that the accounts which the ledger confirmed still exist.
 
         They may be gone if the ledger was restored from a backup, which a worker that started afterwards cannot notice.
         """
-        count = 0
+        existing_count = 0
         confirmed = self.summary.created + self.summary.exists
         try:
-            for batch in opened.batches:
-                found = await client.lookup_accounts([event.id for event in batch.events])
-                count += sum(account is not None for account in found)
+            for batch in prepared.batches:
+                accounts = await client.lookup_accounts([event.id for event in batch.events])
+                existing_count += sum(account is not None for account in accounts)
         except ClientError as error:
             raise OutcomeUnknown(
                 f"every line was answered, but the accounts cannot be looked up: {error.args[0]}. "
                 "Run the same command again"
             ) from error
-        if count < confirmed:
-            raise data_loss_error(f"{confirmed - count:,} accounts are gone")
+        if existing_count < confirmed:
+            raise data_loss_error(f"{confirmed - existing_count:,} accounts are gone")
 
-    async def _work(self, opened: PreparedFile) -> None:
+    async def _work(self, prepared: PreparedFile) -> None:
+        """Send the batches through a pool of workers, and note in the summary how that ended."""
         options = self._options
         summary = self.summary
         certificate = "" if options.certificate is None else str(options.certificate)
         noun = MESSAGE if self._message else options.noun.value
-        may_differ = bool(opened.run and opened.run.listed)
-        start = WorkerSetup(noun, list(options.addresses), opened.since, options.is_retry, certificate, may_differ)
+        # A line that another file has paid is sent with that payment's id, but may have another reference.
+        may_differ = bool(prepared.run and prepared.run.listed)
+        setup = WorkerSetup(noun, list(options.addresses), prepared.since, options.is_retry, certificate, may_differ)
         loop = asyncio.get_running_loop()
         self._started_at = self._answered_at = loop.time()
         self._pool = WorkerPool(
-            WorkerPoolOptions(start, options.workers, deadline_s=options.deadline_s, patience_s=options.patience_s),
-            iter(opened.batches),
-            on_answer=self._answered,
+            WorkerPoolOptions(setup, options.workers, deadline_s=options.deadline_s, patience_s=options.patience_s),
+            iter(prepared.batches),
+            on_answer=self._count_answers,
             on_notice=self._on_notice,
         )
         if self._is_stopping:
@@ -375,7 +394,7 @@ class PayRun:
             summary.workers_replaced = self._pool.replaced
         summary.ending = ending.name.lower()
         # If we resumed a file and stopped early, requests of the earlier command may still take effect.
-        is_resumed = opened.is_resumed and ending is not PoolEnding.DONE
+        is_resumed = prepared.is_resumed and ending is not PoolEnding.DONE
         summary.may_have_happened = self._pool.may_have_happened or is_resumed
         summary.trouble = self._pool.trouble_at_end
         self._close_report(is_whole=ending is PoolEnding.DONE)
@@ -384,6 +403,7 @@ class PayRun:
             raise ConfigError(f"nothing was sent to the ledger: the cluster refused {summary.trouble}")
 
     def _close_report(self, *, is_whole: bool) -> None:
+        """Write the remaining rejections. If the whole file was processed (`is_whole`), replace the old report."""
         # After an early ending, some answered batches may still be waiting for an earlier one. Report them too.
         for number in sorted(self._unordered):
             self._report.add(self._unordered[number][1])
@@ -394,7 +414,8 @@ class PayRun:
             self.summary.report = self._report.partial_path
         self.summary.report_trouble = self._report.trouble
 
-    def _answered(self, batch: LineBatch, results: bytes) -> None:
+    def _count_answers(self, batch: LineBatch, results: bytes) -> None:
+        """Add an answered batch to the summary and the report. `results` has one result number for each event."""
         now = asyncio.get_running_loop().time()
         summary = self.summary
         form = self._form
@@ -405,13 +426,13 @@ class PayRun:
         rejections = batch.rejections
         paid = batch.events
         if created + exists < len(results):
-            pairs = list(zip(batch.events, batch.lines, results, strict=True))
+            answers = list(zip(batch.events, batch.lines, results, strict=True))
             in_ledger = (form.created, form.exists)
-            why = status.rejection_reason if self._message else form.why
-            paid = [event for event, _, number in pairs if number in in_ledger]
+            reason_of = status.rejection_reason if self._message else form.why
+            paid = [event for event, _, number in answers if number in in_ledger]
             refused = [
-                self._report.explain(Rejection(line, event.id, *why(number)))
-                for event, line, number in pairs
+                self._report.explain(Rejection(line, event.id, *reason_of(number)))
+                for event, line, number in answers
                 if number not in in_ledger
             ]
             rejections = sorted([*rejections, *refused])
@@ -425,7 +446,7 @@ class PayRun:
         summary.longest_gap_s = max(summary.longest_gap_s, now - self._answered_at)
         self._answered_at = now
         self._unordered[batch.number] = (batch, rejections)
-        self._settle()
+        self._report_in_order()
         if self._on_acknowledged is not None:
             latency_s = 0.0 if batch.given_at is None else now - batch.given_at
             self._on_acknowledged(
@@ -441,7 +462,7 @@ class PayRun:
                 )
             )
 
-    def _settle(self) -> None:
+    def _report_in_order(self) -> None:
         """Write the rejections of answered batches to the report in file order, up to the first unanswered batch."""
         while self._next_number in self._unordered:
             batch, rejections = self._unordered.pop(self._next_number)

@@ -1,5 +1,9 @@
 """What the ledger records about a --run name: the name's key, and the files that were paid under it.
 
+A --run name, such as wages-2026-12, says which period a file's payments belong to. A *run* is the ledger's record of
+paying one version of a file, and its *sketch* has two short checksums for each payment. Files with the same --run name
+are *namesakes*. intake.py uses this module before a run begins.
+
 The first run under a name records its --key, or that it has none. Another key would give the same lines other ids, so
 a name keeps its key.
 
@@ -32,6 +36,7 @@ from raftpay.payment_files.register import (
 from raftpay.payment_files.spool import CheckedBatches
 
 _ENTRIES_PER_REQUEST: Final = 200
+# A key's record begins with this many digits of its hash, which tell keys apart even if their text is cut off.
 _KEY_DIGITS: Final = 12
 # Lines of a file, counted by the two checksums that a `Sketch` has for each.
 _Checksums = Counter[tuple[int, int]]
@@ -40,9 +45,11 @@ _Checksums = Counter[tuple[int, int]]
 class _Entry(NamedTuple):
     """One run in a name's list. It says where the run's sketch is, so that one request reads many sketches."""
 
+    # The digest that identifies the run's file, and the run's number among those of that file.
     history: str
     number: int
     sketch_digest: str
+    # The number of records over which the sketch is spread.
     piece_count: int
     begun_at: int
 
@@ -70,7 +77,8 @@ class RunName:
         """Raise ConfigError if the name was first used with another key. `key_names` is empty for "no key".
 
         For a new name, return the (id, text) record to write when its first run begins. `history` has the runs of the
-        file to be paid, which reveal a name that an earlier release has used.
+        file to be paid, which reveal a name that an earlier release has used. If the name has its record already,
+        return an empty list.
         """
         record_id = f"name:{self._digest}:key"
         wanted = _key_text(key_names)
@@ -78,6 +86,7 @@ class RunName:
         if record is not None:
             used = record.reference
         elif any(run.is_named(recorded_name(self._name)) for run in history):
+            # An earlier release has used the name, and those had no --key.
             used = ""
         else:
             used = wanted
@@ -90,16 +99,17 @@ class RunName:
         return [(record_id, wanted)] if record is None else []
 
     async def find_old_namesakes(self, own: FileRun, checked: CheckedBatches, recent: RecentFiles) -> list[RecentFile]:
-        """Return the files of this name from before the recent days that have a line of `checked`, with its reference.
+        """Return the older files of this --run name that share a line with `checked`, including its reference.
 
-        `own` is the run that would pay those lines. Call this once, and before `next_entry`.
+        Older means from before the days that `recent` covers. `own` is the run that would pay the lines of `checked`.
+        Call this once, and before `next_entry`.
         """
         if not self._name:
             return []
         entries = [entry for entry in await self._read_new_entries() if entry.begun_at < recent.first_ns]
         namesakes = dict[tuple[str, int], RecentFile]()
         histories = dict[str, list[FileRun]]()
-        async for entry, theirs, agreeing in self._agreeing_with(checked.sketch, reversed(entries)):
+        async for entry, their_sketch, agreeing in self._agreeing_with(checked.sketch, reversed(entries)):
             if entry.history not in histories:
                 histories[entry.history] = await self._register.runs_of(entry.history)
             runs = histories[entry.history]
@@ -111,7 +121,7 @@ class RunName:
                 continue
             versions = [run for run in runs if run.family == family]
             if await _has_equal_line(checked, agreeing, recent.payments(versions)):
-                namesakes[family] = RecentFile(versions[-1], theirs)
+                namesakes[family] = RecentFile(versions[-1], their_sketch)
         return list(namesakes.values())
 
     async def next_entry(self, run: FileRun, sketch: Sketch) -> list[tuple[str, str]]:
@@ -132,7 +142,10 @@ class RunName:
     async def _agreeing_with(
         self, own: Sketch, entries: Iterable[_Entry]
     ) -> AsyncIterator[tuple[_Entry, Sketch, _Checksums]]:
-        """Yield each entry that has both checksums of a line of `own`, with its sketch and those checksums."""
+        """Yield (entry, its sketch, the shared checksums) for each entry with a line that `own` has too.
+
+        Both checksums of the line must agree: that of payer, payee and amount, and that of the reference.
+        """
         for group in _in_groups(entries):
             sketches = await self._read_sketches(group)
             shared = own.shared_with(sketches)
@@ -144,6 +157,7 @@ class RunName:
                     yield entry, theirs, agreeing
 
     async def _read_new_entries(self) -> list[_Entry]:
+        """Return the entries of the name's list that no earlier call has returned, oldest first."""
         entries = list[_Entry]()
         while True:
             numbers = range(self._last_number + 1, self._last_number + 1 + _ENTRIES_PER_REQUEST)
@@ -156,6 +170,7 @@ class RunName:
                 return entries
 
     async def _read_sketches(self, entries: Sequence[_Entry]) -> list[Sketch]:
+        """Return each entry's sketch, or an empty sketch if some of its records are missing."""
         pieces = iter(await self._register.lookup([piece_id for entry in entries for piece_id in entry.piece_ids]))
         sketches = []
         for entry in entries:
@@ -191,10 +206,11 @@ def _in_groups(entries: Iterable[_Entry]) -> Iterator[list[_Entry]]:
 async def _has_equal_line(
     checked: CheckedBatches, agreeing: _Checksums, their_payments: AsyncIterator[list[TransferRecord]]
 ) -> bool:
-    """Return whether another file has a line of `checked`, given the checksums of its lines that agree with one.
+    """Return whether another file really has a line of `checked`. `agreeing` counts its lines that seem to be one.
 
-    A reference's checksum has only 16 bits, so two long months agree somewhere by chance. The other file's payments
-    settle that. The ledger has nothing of an unpaid line, so such a line counts by its checksums alone.
+    A reference's checksum has only 16 bits, so two long files agree somewhere by chance. The other file's payments are
+    therefore compared exactly. The ledger has no details of an unpaid line, so such a line counts by its checksums
+    alone.
     """
     own_payments = (payment for batch in checked for payment in cast("list[Transfer]", batch.events))
     own_pairs = zip(checked.sketch.keys, checked.sketch.tags, strict=True)
@@ -205,6 +221,7 @@ async def _has_equal_line(
             return True
         sketch = Sketch().add(payments)
         paid.update(pair for pair in zip(sketch.keys, sketch.tags, strict=True) if pair in agreeing)
+    # No paid line is equal. Any agreeing checksums that remain belong to unpaid lines.
     return bool(agreeing - paid)
 
 

@@ -1,6 +1,7 @@
 """Stores a private copy of the file being paid, which nobody can change meanwhile, and the batches parsed from it.
 
-Both are unnamed temporary files in the folder of the rejection report. They take no memory, and they disappear with the
+A file is parsed several times, and is validated in full before its first batch is sent. The copy and the batches are
+unnamed temporary files in the folder of the report of rejected lines. They take no memory, and they disappear with the
 process however it ends.
 """
 
@@ -28,9 +29,11 @@ BLANK_BYTES_MAX: Final = 32 << 20
 
 _BLANKS: Final = b" \t\r\n\0,;|"
 _PIECE_BYTES: Final = 1 << 20
+# Each stored batch is preceded by its length, in this many bytes.
 _LENGTH_BYTES: Final = 4
 _DIGEST_BYTES: Final = 16
 
+# A LineBatch as it is stored: (number, events, lines, rejections, position).
 _SpooledBatch = (
     tuple[int, list[Transfer], list[int], list[Rejection], int]
     | tuple[int, list[Account], list[int], list[Rejection], int]
@@ -79,22 +82,22 @@ def copy_file(path: Path, folder: Path) -> FileCopy:
 
     Raises ConfigError if the file cannot be read, is being written to, or exceeds the limits.
     """
-    with _open_file(path) as source, contextlib.ExitStack() as unless_whole:
+    with _open_file(path) as source, contextlib.ExitStack() as close_on_error:
         before = os.fstat(source.fileno())
         is_pipe = not stat.S_ISREG(before.st_mode)
         digest = blake2b(digest_size=_DIGEST_BYTES)
         lines = 0
         size = 0
-        last = b"\n"
+        last_byte = b"\n"
         copy = _temporary(folder)
-        unless_whole.callback(_close, copy)
+        close_on_error.callback(_close, copy)
         try:
             for piece in _pieces(source, path, before.st_size):
                 copy.write(piece)
                 digest.update(piece)
                 lines += piece.count(b"\n")
                 size += len(piece)
-                last = piece[-1:]
+                last_byte = piece[-1:]
             copy.seek(0)
         except OSError as error:
             raise ConfigError(f"{path} cannot be copied to {folder}, and nothing was sent: {error.strerror}") from error
@@ -104,20 +107,25 @@ def copy_file(path: Path, folder: Path) -> FileCopy:
             raise ConfigError(
                 f"{path} is being written to: run the command again when it is complete. Nothing was sent"
             )
-        unless_whole.pop_all()
-        if last != b"\n":
+        close_on_error.pop_all()
+        # A last line without a line break counts too.
+        if last_byte != b"\n":
             lines += 1
         return FileCopy(copy, digest.hexdigest(), lines, size, is_pipe or is_stream(path), folder)
 
 
-def _pieces(source: BinaryIO, path: Path, announced: int) -> Iterator[bytes]:
-    size = blank = 0
+def _pieces(source: BinaryIO, path: Path, stated_size: int) -> Iterator[bytes]:
+    """Yield the file's bytes in pieces. Raises ConfigError if it is too large, or has too many blanks in a row.
+
+    `stated_size` is the size according to the file system, by which a large file is refused at once.
+    """
+    size = blank_bytes = 0
     while piece := source.read(_PIECE_BYTES):
         size += len(piece)
-        blank = 0 if piece.lstrip(_BLANKS) else blank + len(piece)
-        if max(size, announced) > SIZE_BYTES_MAX:
+        blank_bytes = 0 if piece.lstrip(_BLANKS) else blank_bytes + len(piece)
+        if max(size, stated_size) > SIZE_BYTES_MAX:
             raise ConfigError(f"{path} has more than {SIZE_BYTES_MAX >> 30} GiB, and nothing was sent: split it")
-        if blank > BLANK_BYTES_MAX:
+        if blank_bytes > BLANK_BYTES_MAX:
             raise ConfigError(f"{path} has more than {BLANK_BYTES_MAX >> 20} MiB of blanks in a row: remove them")
         yield piece
 
@@ -141,7 +149,10 @@ def _temporary(folder: Path) -> BinaryIO:
 
 
 class CheckedBatches:
-    """Stores a file's validated batches in a temporary file, in order. Add all batches first, then iterate."""
+    """Stores a file's validated batches in a temporary file, in order. Add all batches first, then iterate.
+
+    `noun` says what the file contains: "payments" or "accounts".
+    """
 
     def __init__(self, noun: str, folder: Path) -> None:
         self._decoder = _DECODERS[noun]

@@ -3,6 +3,12 @@
 An id can no longer be used once the ledger has refused it, or once its hold has expired. A retry uses the id that
 `next_id` derives from it. With --retry-refused, the payment is sent again under that id. Without the option, the ledger
 is only asked whether an earlier retry has made the payment.
+
+For example, the ledger refused the id A, and a retry paid the line with the id B = next_id(A). When the file is sent
+again, A gets `id_already_failed`. A *probe* (`id_probe`) shows that B is used, so the line is sent with B, and gets
+`exists`.
+
+The worker processes send their batches through this module. Other modules use it to find or spend a line's latest id.
 """
 
 from collections.abc import Sequence
@@ -25,9 +31,12 @@ MESSAGE: Final = "message"
 
 _CREATED: Final = int(CreateTransferResult.CREATED)
 _EXISTS: Final = int(CreateTransferResult.EXISTS)
+# The results which say that an id can no longer be used.
 _SPENT: Final = (int(CreateTransferResult.ID_ALREADY_FAILED), int(CreateTransferResult.PENDING_TRANSFER_EXPIRED))
-_EXISTS_OTHERWISE: Final = {int(one) for one in CreateTransferResult if one.wire_name.startswith("exists_with")}
-_UNUSED: Final = int(CreateTransferResult.AMOUNT_INVALID)
+_EXISTS_WITH_OTHER_FIELDS: Final = {
+    int(result) for result in CreateTransferResult if result.wire_name.startswith("exists_with")
+}
+_PROBED_ID_IS_UNUSED: Final = int(CreateTransferResult.AMOUNT_INVALID)
 
 
 class WorkerSetup(Struct, frozen=True, array_like=True):
@@ -36,7 +45,7 @@ class WorkerSetup(Struct, frozen=True, array_like=True):
     # What the batches contain: "payments", "accounts" or MESSAGE.
     noun: str
     addresses: list[str]
-    # This field and the next two are passed on to PaymentSubmitter, which explains them.
+    # `since`, `is_retry` and `may_differ` are passed on to PaymentSubmitter, which explains them.
     since: int = 0
     is_retry: bool = False
     # The path of the certificate for the cluster, or "" for none.
@@ -47,7 +56,9 @@ class WorkerSetup(Struct, frozen=True, array_like=True):
 class FileResult(IntEnum):
     """Results for a line that come from `raftpay pay` and not from the ledger, which never uses these numbers."""
 
+    # The line's id had been paid before this file was first sent.
     PAID_BY_ANOTHER_FILE = 255
+    # A later version or another file has spent the line's id, with a transfer of amount 0, to pay the line itself.
     REPLACED = 254
 
 
@@ -65,6 +76,7 @@ def hold_status(hold: TransferRecord) -> str:
 
 
 def is_same_payment(paid: TransferRecord, line: Transfer) -> bool:
+    """Return whether payer, payee and amount agree. The other fields may differ."""
     return (paid.debit_account, paid.credit_account, paid.amount) == (
         line.debit_account,
         line.credit_account,
@@ -76,8 +88,8 @@ class PaymentSubmitter:
     """Sends payments to the ledger. For a payment that was refused before, it returns the result of the latest retry.
 
     With `is_retry`, such payments are sent again under new ids. A payment that already existed before the ledger time
-    `since` is reported as made by another file. With `may_differ`, an existing payment with a line's id need only have
-    the same payer, payee and amount for the line to count as paid.
+    `since` is reported as made by another file; 0 turns that off. With `may_differ`, an existing payment with a line's
+    id need only have the same payer, payee and amount for the line to count as paid.
     """
 
     def __init__(
@@ -95,49 +107,53 @@ class PaymentSubmitter:
         """
         outcomes = await self._client.create_transfers(payments, deadline_s=deadline_s)
         try:
-            return await self._settle(payments, outcomes, deadline_s)
+            return await self._follow_retries(payments, outcomes, deadline_s)
         except (NotCommitted, Rejected) as error:
             # A follow-up request had no effect, but the first request above may have made payments.
             raise OutcomeUnknown(error.args[0], "Some of the payments may have been made before") from error
 
-    async def _settle(
+    async def _follow_retries(
         self, payments: Sequence[Transfer], outcomes: Outcomes[CreateTransferResult], deadline_s: float
     ) -> tuple[list[int], list[str]]:
         """Follow each id that was refused before to its latest retry, and return the final results and ids.
 
         The result of a payment that stays refused is the original reason, if the ledger has kept it.
         """
+        # `answers` has the ledger's answers to the latest request, and `results` the result so far of each payment.
         answers = list(outcomes.numbers)
-        numbers = [_CREATED] * len(payments)
+        results = [_CREATED] * len(payments)
         ids = [payment.id for payment in payments]
         # The payments without a final result, by index. Each value is the transfer or `id_probe` last sent for it.
-        open_ = {} if answers == numbers else dict(enumerate(payments))
-        asked: set[int] = set()
-        while open_:
-            await self._recheck_existing(list(open_.values()), answers, deadline_s)
-            following: dict[int, Transfer] = {}
-            for position, (place, sent) in enumerate(open_.items()):
-                number = answers[position]
-                if place in asked and number == _UNUSED:
+        # Usually all payments were created, and there are none.
+        unresolved = {} if answers == results else dict(enumerate(payments))
+        # The indexes of the payments for which a probe was sent last.
+        probed: set[int] = set()
+        while unresolved:
+            await self._recheck_existing(list(unresolved.values()), answers, deadline_s)
+            next_round: dict[int, Transfer] = {}
+            for position, (index, sent) in enumerate(unresolved.items()):
+                answer = answers[position]
+                if index in probed and answer == _PROBED_ID_IS_UNUSED:
                     # The retry id is unused, so nobody has retried this payment and it stays refused.
                     continue
-                if place in asked and number not in _SPENT:
-                    asked.remove(place)
-                    following[place] = replace(payments[place], id=sent.id)
+                if index in probed and answer not in _SPENT:
+                    # A retry has used this id. Send the payment itself with it, to learn whether the two agree.
+                    probed.remove(index)
+                    next_round[index] = replace(payments[index], id=sent.id)
                     continue
-                numbers[place] = number
-                ids[place] = sent.id
-                if number in _SPENT:
-                    numbers[place] = int(outcomes[position].reason or number)
-                    later = next_id(sent.id)
+                results[index] = answer
+                ids[index] = sent.id
+                if answer in _SPENT:
+                    results[index] = int(outcomes[position].reason or answer)
+                    retry_id = next_id(sent.id)
                     if not self._is_retry:
-                        asked.add(place)
-                    following[place] = replace(payments[place], id=later) if self._is_retry else id_probe(later)
-            open_ = following
-            if open_:
-                outcomes = await self._client.create_transfers(list(open_.values()), deadline_s=deadline_s)
+                        probed.add(index)
+                    next_round[index] = replace(payments[index], id=retry_id) if self._is_retry else id_probe(retry_id)
+            unresolved = next_round
+            if unresolved:
+                outcomes = await self._client.create_transfers(list(unresolved.values()), deadline_s=deadline_s)
                 answers = list(outcomes.numbers)
-        return numbers, ids
+        return results, ids
 
     async def _recheck_existing(self, transfers: Sequence[Transfer], numbers: list[int], deadline_s: float) -> None:
         """Look up the transfers whose ids already existed, and correct their results in `numbers`.
@@ -147,8 +163,10 @@ class PaymentSubmitter:
         doubtful = [place for place, number in enumerate(numbers) if self._needs_recheck(transfers[place], number)]
         if not doubtful:
             return
-        found = await self._client.lookup_transfers([transfers[place].id for place in doubtful], deadline_s=deadline_s)
-        for place, record in zip(doubtful, found, strict=True):
+        records = await self._client.lookup_transfers(
+            [transfers[place].id for place in doubtful], deadline_s=deadline_s
+        )
+        for place, record in zip(doubtful, records, strict=True):
             if record is None:
                 # The transfer existed a moment ago, so it was lost in a failover. The next write will report that.
                 raise OutcomeUnknown(f"{transfers[place].id} was in the ledger a moment ago", "Send the same again")
@@ -156,11 +174,17 @@ class PaymentSubmitter:
             numbers[place] = self._result_of_record(record, _EXISTS if is_paid else numbers[place])
 
     def _needs_recheck(self, sent: Transfer, number: int) -> bool:
+        """Return whether the result `number` may change once the existing transfer is looked up.
+
+        A plain `exists` can change only if the transfer is a hold, or if its age matters.
+        """
         if number != _EXISTS:
-            return number in _EXISTS_OTHERWISE
+            return number in _EXISTS_WITH_OTHER_FIELDS
         return bool(self._since or sent.flags & TransferFlag.PENDING)
 
     def _result_of_record(self, record: TransferRecord, number: int) -> int:
+        """Return the result of a line whose id `record` already has. `number` is the result if nothing is special."""
+        # A transfer from the account FILES is no payment, but one of amount 0 that was written to spend the id.
         if record.debit_account == FILES and number != _EXISTS:
             return int(FileResult.REPLACED)
         if hold_status(record) == "expired":

@@ -1,4 +1,8 @@
-"""Defines the results that `raftpay pay` reports: the answer to one batch, and the summary of a whole file."""
+"""Defines the results that `raftpay pay` reports: the answer to one batch, and the summary of a whole file.
+
+In this module, a *run* is one execution of the command. *The first build* is a version of raftpay from before the final
+release 0.1.0, and an *event* is the transfer or account that a line was parsed into.
+"""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -15,6 +19,7 @@ from raftpay.payment_files.lines import LineBatch, Rejection
 
 # A summary keeps at most this many rejections. The report file has all of them.
 FIRST_REJECTIONS_MAX: Final = 20
+# `check_file` keeps this many parsed lines, to show how the file was read.
 FIRST_EVENTS_MAX: Final = 5
 _currency_of: Final = attrgetter("currency")
 
@@ -111,6 +116,7 @@ class Summary:
         return self.lines / self.seconds if self.seconds > 0 else 0.0
 
     def note_first(self, batch: LineBatch) -> None:
+        # Keep the batch's first lines, until `first_events` is full.
         room = FIRST_EVENTS_MAX - len(self.first_events)
         self.first_events.extend(zip(batch.lines[:room], batch.events[:room], strict=True))
 
@@ -123,7 +129,7 @@ class Summary:
 
     def count_totals(self, form: Form, events: Sequence[Transfer | Account]) -> None:
         for currency, group in groupby(sorted(events, key=_currency_of), _currency_of):
-            paid = self.totals.setdefault(currency, CurrencyTotal())
-            own = list(group)
-            paid.lines += len(own)
-            paid.amount_minor += form.total_minor(own)
+            total = self.totals.setdefault(currency, CurrencyTotal())
+            in_currency = list(group)
+            total.lines += len(in_currency)
+            total.amount_minor += form.total_minor(in_currency)

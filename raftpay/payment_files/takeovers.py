@@ -2,6 +2,10 @@
 
 A *taker* is a file that has taken over. For example, the ledger refuses a line of june.csv, and bill.csv pays it.
 bill.csv then spends the unpaid ids of june.csv (overlap.py), and a later copy of june.csv must be compared with both.
+
+A *run* is the record of paying one version of a file, in the *register* of files that the ledger holds. A file's runs
+are its *history*, and a run's *sketch* has short checksums of its payments. A run has *ended* once every line was
+answered. A run with unpaid lines is *settled* once a corrected copy has taken over from it and has ended.
 """
 
 from collections.abc import Sequence
@@ -44,8 +48,12 @@ class Takeovers:
         self._register = register
 
     async def record(self, run: FileRun, taker: FileRun, *, is_copy: bool) -> None:
-        """Record that the run `taker`, which has not begun yet, takes over the unpaid lines of `run`."""
-        # A run that an earlier release had settled is settled again when this taker has ended.
+        """Record that the run `taker`, which has not begun yet, takes over the unpaid lines of `run`.
+
+        `is_copy` says that the taker has at least half of that run's lines, and so counts as a corrected copy.
+        """
+        # A takeover by a release up to 0.10.0 has no recorded taker, and counts as settled. Treat this taker as a copy,
+        # so that such a run is settled again when the taker has ended.
         is_copy |= run.replaced_at > 0 and not await self._search_takeovers(run)
         text = f"{taker.history} {taker.number} {is_copy:d}"
         key = digest(text)[:12]
@@ -55,14 +63,14 @@ class Takeovers:
     async def unsettled_runs(self, sketch: Sketch) -> list[FileRun]:
         """Return the runs that may come back corrected and may share payments with `sketch`.
 
-        A run counts for UNSETTLED_DAYS if it has skipped or refused lines, or if its latest taker was stopped. It is
-        settled when a corrected copy has run to its end.
+        A run counts for UNSETTLED_DAYS if it has skipped or refused lines, or if its latest taker was stopped. It no
+        longer counts once it is fully paid or settled.
         """
         since = max(self._register.now_ns - UNSETTLED_DAYS * DAY_NS, 0)
         refusals = await self._register.search("through:{}", REFUSED, time_from=since)
         takeovers = await self._register.search(_TAKEOVER_ID, _TAKEOVER, time_from=since)
-        refused = {hit.history for hit in refusals}
-        taken_over = {hit.prefix for hit in takeovers}
+        refused_histories = {hit.history for hit in refusals}
+        taken_over_runs = {hit.prefix for hit in takeovers}
         unsettled = []
         for run in await self._latest_runs_sharing([*refusals, *takeovers], sketch):
             if run.done_at:
@@ -70,15 +78,15 @@ class Takeovers:
             takers = await self._recorded_takers(run)
             if _is_settled(run, takers):
                 continue
-            has_refused = run.history in refused and max(run.begun_at, run.through_at) > since
-            has_stopped_taker = run.prefix in taken_over and _is_latest_stopped(takers)
+            has_refused = run.history in refused_histories and max(run.begun_at, run.through_at) > since
+            has_stopped_taker = run.prefix in taken_over_runs and _is_latest_stopped(takers)
             if has_refused or has_stopped_taker:
                 unsettled.append(run)
         return unsettled
 
     async def all_takers(self, runs: Sequence[FileRun]) -> list[FileRun]:
         """Return the runs of the files that have taken over from one of `runs`, or from such a file."""
-        # This list grows while it is walked.
+        # Takers are appended during the loop, which then finds their takers too.
         chain = list(runs)
         for earlier in chain:
             for versions in await self._versions_of_takers(earlier):
@@ -87,6 +95,7 @@ class Takeovers:
         return chain[len(runs) :]
 
     async def _versions_of_takers(self, run: FileRun) -> list[list[FileRun]]:
+        """Return one list for each file that has taken over from the run, with that file's runs since the takeover."""
         if takers := await self._recorded_takers(run):
             return [taker.versions for taker in takers]
         if not run.replaced_at:
@@ -105,16 +114,16 @@ class Takeovers:
         return takers
 
     async def _search_takeovers(self, run: FileRun) -> list[RunHit]:
-        """Search for the records of the run's takeovers. That needs the history since the first takeover."""
+        """Search for the records of the run's takeovers. The node needs the ledger's transfers since the first one."""
         if not run.replaced_at:
             return []
         hits = await self._register.search(_TAKEOVER_ID, _TAKEOVER, time_from=run.replaced_at)
         return [hit for hit in hits if hit.prefix == run.prefix]
 
     async def _latest_runs_sharing(self, hits: Sequence[RunHit], sketch: Sketch) -> list[FileRun]:
-        """Return the latest run of each file in the histories of the hits that share a first payment with `sketch`.
+        """Return the latest run of each file in those histories in which a hit may share a payment with `sketch`.
 
-        Only the start of each hit's sketch is read, because whole sketches may be large.
+        Whole sketches may be large, so only the first record of each hit's sketch is read. It covers 26 payments.
         """
         notes = await self._register.lookup([f"file:{hit.prefix}:sketch" for hit in hits])
         sketched = [(hit.history, note.reference) for hit, note in zip(hits, notes, strict=True) if note]
@@ -130,13 +139,16 @@ class Takeovers:
 
 def _is_settled(run: FileRun, takers: Sequence[_Taker]) -> bool:
     if not takers:
-        # Releases up to 0.10.0 recorded no taker, so theirs counts as a corrected copy that has ended.
+        # Releases up to 0.10.0 recorded a takeover but not its taker, which counts as a corrected copy that has ended.
         return run.replaced_at > 0
     return any(taker.is_copy and taker.ended_at for taker in takers)
 
 
 def _is_latest_stopped(takers: Sequence[_Taker]) -> bool:
-    """Return whether the first of these files has not ended, unless it was taken over and another has ended since."""
+    """Return whether the latest taker was stopped before it ended. `takers` are ordered newest first.
+
+    A stopped taker no longer counts if it was itself taken over, and another of the takers has ended since.
+    """
     if not takers or takers[0].ended_at:
         return False
     ended_at = max(taker.ended_at for taker in takers)

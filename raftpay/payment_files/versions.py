@@ -1,5 +1,8 @@
 """Compares a payment file with its earlier versions, to find which of its lines they have already paid.
 
+intake.py calls this module before anything is sent. A *run* is the ledger's record of paying one version of a file, and
+a file's *history* is all its runs. To *use up* (spend) an unpaid id, a transfer of amount 0 is written with it.
+
 A file is recognised by its bytes, or else by its name. The same bytes are always the same payments. New bytes under a
 known name may be next month's payments or a correction, so the user has to say which, with --run or --rest.
 
@@ -70,7 +73,11 @@ def choose_run(history: Sequence[FileRun], version: FileVersion, *, run_name: st
 
 
 def _versions_of(history: Sequence[FileRun], version: FileVersion, run_name: str) -> list[FileRun]:
-    """Return the runs of `history` that this file continues. They are found by name, else by bytes, else by age."""
+    """Return the runs of the versions that this file continues, oldest first, or none if its payments are new.
+
+    Those are one run and the other versions of the same payments. With --run, it is the latest run of that name.
+    Otherwise it is the latest run with the same bytes, or else the latest run of all.
+    """
     if run_name:
         known = [run for run in history if run.is_named(run_name)]
     else:
@@ -103,6 +110,7 @@ def _has_lost_ids(run: FileRun) -> bool:
 
 # At most this many differences are listed for the user, although all are counted.
 SHOWN_MAX: Final = 50
+# The number of hashes that `MinHashes` keeps, and the size of each.
 MIN_HASHES_MAX: Final = 16
 _MIN_HASH_BYTES: Final = 12
 
@@ -144,19 +152,20 @@ class MinHashes:
 
     def __init__(self) -> None:
         self._smallest: list[bytes] = []
-        self._empty = blake2b(digest_size=_MIN_HASH_BYTES)
+        self._empty_hasher = blake2b(digest_size=_MIN_HASH_BYTES)
 
     def see(self, contents: Iterable[bytes]) -> None:
         """Add payments, each encoded by `content_of`."""
-        marks = self._smallest
-        new_hasher = self._empty.copy
-        limit = marks[-1] if len(marks) == MIN_HASHES_MAX else b"\xff" * _MIN_HASH_BYTES
+        smallest = self._smallest
+        new_hasher = self._empty_hasher.copy
+        # A hash is of interest only if it is below the largest one kept, or while there are too few.
+        limit = smallest[-1] if len(smallest) == MIN_HASHES_MAX else b"\xff" * _MIN_HASH_BYTES
         for content in contents:
             hasher = new_hasher()
             hasher.update(content)
-            if (mark := hasher.digest()) < limit:
-                marks.append(mark)
-        self._smallest = sorted(set(marks))[:MIN_HASHES_MAX]
+            if (payment_hash := hasher.digest()) < limit:
+                smallest.append(payment_hash)
+        self._smallest = sorted(set(smallest))[:MIN_HASHES_MAX]
 
     def __iter__(self) -> Iterator[str]:
         return (mark.hex() for mark in self._smallest)
@@ -172,7 +181,9 @@ class EarlierPayments:
         self._exponents = exponents
         self._has_ids = has_ids
         self._database = sqlite3.connect("", isolation_level=None)
-        # The column `given` is the payment's id from the earlier version's id column, or "" if it had none.
+        # One row for each earlier payment. `line` is its line in the earlier version, `given` its id from that
+        # version's id column or "", `content` its `content_of`, `id` its id in the ledger, and `text` describes it to
+        # the user. `taken` is the line of this file that has matched it, or 0.
         self._database.execute(
             "CREATE TABLE payment (line INTEGER, given TEXT, content BLOB, id TEXT UNIQUE, text TEXT, taken INTEGER)"
         )
@@ -191,6 +202,7 @@ class EarlierPayments:
         self._unpaid: list[tuple[int, str]] = []
         # The last matched line's number in this file minus its number in the earlier version.
         self._shift = 0
+        # Whether the latest earlier version has unanswered lines, which another command may be sending.
         self._is_last_unfinished = False
 
     async def read(
@@ -203,25 +215,27 @@ class EarlierPayments:
         """
         for run in runs:
             self._is_last_unfinished = not run.through_at
+            # A `listed` run has the ids of other files' payments among its own, and those may be of any age.
             since = 0 if run.listed else runs[0].since
             spends_ids = is_final and not run.has_ids
             submitter = PaymentSubmitter(client, is_retry=spends_ids)
             line = 2  # The first line below the header.
             async for ids in register.ids(run):
-                asked = [
-                    register_record(each, "replaced by a later version") if spends_ids else id_probe(each)
-                    for each in ids
+                requests = [
+                    register_record(payment_id, "replaced by a later version") if spends_ids else id_probe(payment_id)
+                    for payment_id in ids
                 ]
+                # Neither kind of request moves money. Both reveal the id of the latest retry of a refused payment.
                 with before_payments():
-                    _, current_ids = await submitter.pay(asked, deadline_s=deadline_s)
-                    found = await client.lookup_transfers(current_ids, deadline_s=deadline_s)
-                self._store(run, ids, found, first_line=line, since=since)
+                    _, current_ids = await submitter.pay(requests, deadline_s=deadline_s)
+                    records = await client.lookup_transfers(current_ids, deadline_s=deadline_s)
+                self._store(run, ids, records, first_line=line, since=since)
                 line += len(ids)
 
     def _store(
         self, run: FileRun, ids: Sequence[str], records: Sequence[TransferRecord | None], *, first_line: int, since: int
     ) -> None:
-        """Store what the ledger has for the `ids` of some lines that follow each other."""
+        """Store the payments made after the ledger time `since` with the `ids` of consecutive lines."""
         rows = []
         for line, (payment_id, record) in enumerate(zip(ids, records, strict=True), first_line):
             # Skip bookkeeping records, and payments made before this file was begun: neither paid its lines.
@@ -242,18 +256,23 @@ class EarlierPayments:
         """
         submitter = PaymentSubmitter(client, is_retry=True)
         ids = self._database.execute("SELECT given FROM unpaid")
-        while some := ids.fetchmany(ITEMS_PER_REQUEST):
-            notes = [register_record(given, "replaced by a later version") for (given,) in some]
+        while rows := ids.fetchmany(ITEMS_PER_REQUEST):
+            notes = [register_record(given, "replaced by a later version") for (given,) in rows]
             with before_payments():
                 _, current_ids = await submitter.pay(notes, deadline_s=deadline_s)
-                found = await client.lookup_transfers(current_ids, deadline_s=deadline_s)
-            if any(map(is_payment, found)):
+                records = await client.lookup_transfers(current_ids, deadline_s=deadline_s)
+            if any(map(is_payment, records)):
                 return False
         return True
 
     def take(self, line: int, payment: Transfer) -> str | None:
-        """Return the id of the earlier payment that matches this line, or None. A payment matches only one line."""
+        """Return the id of the earlier payment that matches this line, or None. A payment matches only one line.
+
+        The line is matched by its id, or else by its content with a payment that had no id of its own. Either way, it
+        is counted for `difference`.
+        """
         content = content_of(payment)
+        # This version still has the id, so `replace` must not use it up.
         if self._database.execute("DELETE FROM unpaid WHERE given = ?", (payment.id,)).rowcount:
             self._difference.has_unanswered_id |= self._is_last_unfinished
         query = "SELECT rowid, line, id, content FROM payment WHERE given = ? AND taken = 0"
@@ -268,27 +287,30 @@ class EarlierPayments:
                 "SELECT 1 FROM payment WHERE content = ? LIMIT 1", (content,)
             ).fetchone()
             self._difference.repeated += bool(is_repeated)
-            self._count_unpaid(line, payment, self._same_place(line - self._shift, content))
+            self._count_unpaid(line, payment, self._find_edited_payment(line - self._shift, content))
             return None
-        rowid, before, payment_id, _ = row
+        rowid, earlier_line, payment_id, _ = row
         self._database.execute("UPDATE payment SET taken = ? WHERE rowid = ?", (line, rowid))
         self._difference.paid += 1
-        self._shift = line - before
+        self._shift = line - earlier_line
         return str(payment_id)
 
-    def _same_place(self, before: int, content: bytes) -> int | None:
+    def _find_edited_payment(self, earlier_line: int, content: bytes) -> int | None:
         """Return the rowid of an earlier payment that may have been edited into the line `content`, or None.
 
-        That payment is unmatched, was on line number `before`, and agrees in at least two of payer, payee and amount.
+        That payment is unmatched, was on `earlier_line`, and agrees in at least two of payer, payee and amount.
         """
-        rows = self._database.execute("SELECT rowid, content FROM payment WHERE line = ? AND taken = 0", (before,))
+        rows = self._database.execute(
+            "SELECT rowid, content FROM payment WHERE line = ? AND taken = 0", (earlier_line,)
+        )
         parties_and_amount = msgspec.msgpack.decode(content)[:3]
-        for rowid, paid in rows:
-            if sum(map(eq, parties_and_amount, msgspec.msgpack.decode(paid)[:3])) >= 2:
+        for rowid, paid_content in rows:
+            if sum(map(eq, parties_and_amount, msgspec.msgpack.decode(paid_content)[:3])) >= 2:
                 return int(rowid)
         return None
 
     def _count_unpaid(self, line: int, payment: Transfer, rowid: int | None) -> None:
+        """Count an unpaid line. `rowid` is the earlier payment of which the line may be an edit, or None."""
         self._difference.unpaid += 1
         text = describe_payment(payment, payment.id if self._has_ids else "", self._exponents)
         if rowid is not None and rowid not in self._altered and len(self._altered) < SHOWN_MAX:
@@ -308,6 +330,7 @@ class EarlierPayments:
             if paid:
                 altered.append(f"line {line}, altered: paid as {paid['text']}; now {text}")
             else:
+                # A later line has matched that payment, so this line is not its edited form.
                 unpaid.append((line, text))
         gone = self._database.execute(
             "SELECT rowid, line, text FROM payment WHERE taken = 0 ORDER BY line LIMIT ?", (2 * SHOWN_MAX,)
@@ -315,6 +338,7 @@ class EarlierPayments:
         shown = list(altered)
         shown += (f"line {line} before, paid and gone: {text}" for row, line, text in gone if row not in self._altered)
         shown += (f"line {line}, not paid: {text}" for line, text in sorted(unpaid))
+        # A message about an altered line covers two differences: an unpaid line, and a payment that is gone.
         more = difference.unpaid + difference.gone - len(altered) - len(shown[:SHOWN_MAX])
         difference.shown = [*shown[:SHOWN_MAX], *([f"and {more:,} more"] if more else [])]
         return difference
@@ -324,7 +348,11 @@ class EarlierPayments:
 
 
 def describe_payment(payment: Transfer | TransferRecord, given_id: str, exponents: Mapping[str, int]) -> str:
-    """Describe a payment in one line for the user. `exponents` has the number of decimals of custom currencies."""
+    """Describe a payment in one line for the user.
+
+    `given_id` is its id from the file's id column, or "" to show none. `exponents` has the number of decimals of custom
+    currencies.
+    """
     currency = payment.currency
     amount = f"{money.format(payment.amount or 0, currency, exponent=exponents.get(currency))} {currency}"
     reference = f" {payment.reference!r}" if payment.reference else ""

@@ -26,6 +26,7 @@ from raftpay.wire.rpc import RpcDecoder, RpcRequest, encode_error, encode_respon
 
 _READ_BYTES: Final = 256 * 1024
 
+# The first request has one parameter, which says where and how to send the batches.
 _START: Final = msgspec.msgpack.Decoder(tuple[WorkerSetup])
 # A batch request has two parameters: the events as msgpack, and the deadline in seconds.
 _BATCH: Final = msgspec.msgpack.Decoder(tuple[bytes, float])
@@ -44,7 +45,11 @@ class BatchWorker:
         )
 
     async def answer(self, batch: RpcRequest) -> bytes:
-        """Send a batch to the ledger. Return the RPC response for the parent: a result byte per event, or an error."""
+        """Send a batch to the ledger. Return the RPC response for the parent: a result byte per event, or an error.
+
+        The error's code is "unavailable" if the batch had no effect, "unknown" if it may have had one, "invalid" if the
+        cluster refuses the request as a whole, and "restored" if the ledger may have lost payments meanwhile.
+        """
         try:
             return encode_response(batch.message_id, await self._submit(*_BATCH.decode(batch.params)))
         except NotCommitted as error:
@@ -68,16 +73,16 @@ async def serve(link: socket.socket) -> None:
     """Send the parent's batches to the ledger until it closes `link`. An unexpected error ends the process."""
     reader, writer = await asyncio.open_connection(sock=link)
     requests = _requests(reader)
-    first = await anext(requests, None)
-    if first is None:
+    setup_request = await anext(requests, None)
+    if setup_request is None:
         return
-    (start,) = _START.decode(first.params)
+    (setup,) = _START.decode(setup_request.params)
     async with (
-        AsyncClient(start.addresses, certificate=start.certificate or None) as client,
+        AsyncClient(setup.addresses, certificate=setup.certificate or None) as client,
         asyncio.TaskGroup() as tasks,
     ):
-        worker = BatchWorker(start, client)
-        writer.write(encode_response(first.message_id, None))
+        worker = BatchWorker(setup, client)
+        writer.write(encode_response(setup_request.message_id, None))
 
         async def handle(batch: RpcRequest) -> None:
             writer.write(await worker.answer(batch))
@@ -86,6 +91,7 @@ async def serve(link: socket.socket) -> None:
         async for batch in requests:
             running.add(task := tasks.create_task(handle(batch)))
             task.add_done_callback(running.discard)
+        # The parent has closed the link, so nobody waits for the remaining answers.
         for task in running:
             task.cancel()
     writer.close()
@@ -102,6 +108,7 @@ async def _requests(reader: asyncio.StreamReader) -> AsyncIterator[RpcRequest]:
 
 
 def main() -> None:
+    # Run the garbage collector less often, because batches create many objects but few cycles.
     gc.set_threshold(20_000, 3, 3)
     link = socket.socket(fileno=sys.stdin.fileno())
     asyncio.run(serve(link))

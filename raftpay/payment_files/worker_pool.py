@@ -37,9 +37,13 @@ DEATHS_IN_ROW_MAX: Final = 10
 RETRY_PAUSE_S: Final = 0.25
 # After `stop`, the pool waits this long for the batches in flight.
 STOP_GRACE_S: Final = 3.0
+# The user is told this often that the cluster is not answering.
 NOTICE_INTERVAL_S: Final = 5.0
+# An attempt gets at least this long, even if the pool is about to give up.
 DEADLINE_MIN_S: Final = 0.05
+# The pool wakes up this often while no worker sends anything.
 _TICK_S: Final = 0.1
+# At the end, a worker that has not exited after this long is killed.
 EXIT_TIMEOUT_S: Final = 5.0
 # The RPC message id of a worker's setup message. A batch uses its own number as the id, and those start at 1.
 _START_NUMBER: Final = 0
@@ -48,8 +52,11 @@ _RESULTS: Final = msgspec.msgpack.Decoder(bytes)
 
 
 class PoolEnding(Enum):
+    """Why `WorkerPool.run` has returned. The names, in lower case, become `Summary.ending`."""
+
     DONE = auto()
     STOPPED = auto()
+    # Attempts kept failing, and no batch was answered for `patience_s`.
     NO_MAJORITY = auto()
     # The cluster refused a whole request, for instance because the client's access was revoked.
     REFUSED = auto()
@@ -151,17 +158,19 @@ class WorkerPool:
         # A heap of the batches that must be handed out again, lowest number first.
         self._retry_queue: list[tuple[int, LineBatch]] = []
         # The next batch from the source, which is read ahead while the workers are busy.
-        self._ready: LineBatch | None = None
+        self._read_ahead: LineBatch | None = None
         # The numbers of the batches that were read but not yet answered, and the highest number read so far.
         self._open: set[int] = set()
         self._newest = 0
         self._is_source_empty = False
+        # All times are the event loop's. This is when the last batch was answered, or else when the pool was made.
         self._answered_at = self._loop.time()
         self._deaths_in_row = 0
         # After `stop`, the time at which to give up on the batches in flight.
         self._stop_at: float | None = None
         # Why the last attempt to send a batch failed, or "" if it succeeded.
         self._trouble = ""
+        # When the user was last told of `_trouble`, and until when no batch is handed out after a failed attempt.
         self._notified_at = -math.inf
         self._pause_until = 0.0
         # If the cluster refused a whole batch, a message with the batch's line numbers and the reason.
@@ -201,6 +210,7 @@ class WorkerPool:
             await self._shut_down()
 
     def _ending(self) -> PoolEnding | None:
+        """Return why the pool ends now, or None if it goes on. Batches in flight get STOP_GRACE_S to be answered."""
         now = self._loop.time()
         if self._is_source_empty and not self._open:
             return PoolEnding.DONE
@@ -212,11 +222,12 @@ class WorkerPool:
         return None
 
     def _has_timed_out(self, now: float) -> bool:
+        """Return whether attempts are failing, and no batch has been answered for `patience_s` at the time `now`."""
         return bool(self._trouble) and now - self._answered_at >= self._options.patience_s
 
     def _note_ending(self) -> None:
-        given = [batch for worker in self._workers for batch, _ in worker.held.values()]
-        self.may_have_happened = bool(given) or any(batch.may_have_happened for _, batch in self._retry_queue)
+        in_flight = [batch for worker in self._workers for batch, _ in worker.held.values()]
+        self.may_have_happened = bool(in_flight) or any(batch.may_have_happened for _, batch in self._retry_queue)
         self.trouble_at_end = self._refusal or self._trouble
 
     async def _take_event(self) -> None:
@@ -241,11 +252,11 @@ class WorkerPool:
                 continue
             batch, _ = worker.held.pop(message.message_id)
             if message.error is None:
-                self._settle(batch, _RESULTS.decode(message.result))
+                self._record_answer(batch, _RESULTS.decode(message.result))
             else:
-                self._fail(batch, message.error)
+                self._handle_failure(batch, message.error)
 
-    def _settle(self, batch: LineBatch, results: bytes) -> None:
+    def _record_answer(self, batch: LineBatch, results: bytes) -> None:
         assert len(results) == len(batch.events), f"batch {batch.number} and its answer differ in length"
         self._open.remove(batch.number)
         self._answered_at = self._loop.time()
@@ -253,7 +264,8 @@ class WorkerPool:
         self._trouble = ""
         self._on_answer(batch, results)
 
-    def _fail(self, batch: LineBatch, failure: RpcError) -> None:
+    def _handle_failure(self, batch: LineBatch, failure: RpcError) -> None:
+        """Queue a failed batch again, and pause or stop. `BatchWorker.answer` in worker.py defines the error codes."""
         batch.may_have_happened |= failure.code == "unknown"
         if failure.code == "restored":
             raise data_loss_error(failure.message)
@@ -317,9 +329,9 @@ class WorkerPool:
         patience_s = self._options.patience_s - (now - self._answered_at if self._trouble else 0.0)
         deadline_s = max(min(self._options.deadline_s, patience_s), DEADLINE_MIN_S)
         # Batches are dealt in rounds, so that every worker has its first batch before any has its second.
-        for held in range(self._options.batches_per_worker):
+        for round_number in range(self._options.batches_per_worker):
             for worker in self._workers:
-                if not worker.is_ready or len(worker.held) > held:
+                if not worker.is_ready or len(worker.held) > round_number:
                     continue
                 batch = self._next_batch()
                 if batch is None:
@@ -327,14 +339,14 @@ class WorkerPool:
                 worker.held[batch.number] = (batch, now)
                 batch.given_at = now if batch.given_at is None else batch.given_at
                 worker.send(batch.number, "submit", msgspec.msgpack.encode(batch.events), deadline_s)
-        if self._ready is None:
-            self._ready = self._read_batch()
+        if self._read_ahead is None:
+            self._read_ahead = self._read_batch()
 
     def _next_batch(self) -> LineBatch | None:
         if self._retry_queue:
             return heapq.heappop(self._retry_queue)[1]
-        batch = self._ready or self._read_batch()
-        self._ready = None
+        batch = self._read_ahead or self._read_batch()
+        self._read_ahead = None
         return batch
 
     def _read_batch(self) -> LineBatch | None:
@@ -354,9 +366,10 @@ class WorkerPool:
         return None
 
     def _kill_stuck(self) -> None:
+        """Kill each worker that is overdue with a batch or with its start. Its socket closes, so it gets replaced."""
         now = self._loop.time()
         for worker in self._workers:
-            oldest = min((given for _, given in worker.held.values()), default=now)
+            oldest = min((given_at for _, given_at in worker.held.values()), default=now)
             is_stuck = now - oldest > self._options.deadline_s + STUCK_AFTER_S
             if is_stuck or (not worker.is_ready and now - worker.started_at > START_TIMEOUT_S):
                 worker.process.kill()
