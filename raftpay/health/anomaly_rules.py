@@ -1,7 +1,10 @@
 """Health rules that compare the cluster with its usual behaviour: slow nodes, slow payments and unusual refusals.
 
-The decision tree in model.py finds slow nodes and links. A second rule reports slow payments when no single node is to
-blame. A third reports a reason for refusal that has become much more frequent than before.
+diagnosis.py calls three rules, which judge the *samples* that each node takes every second (raftpay/indicators.py):
+- `slow_nodes` asks the decision tree of model.py about each node and link. The tree's inputs are called *signals*, and
+  its *verdict* is a `Suspect`: a node and a cause, such as n2 and a slow disk.
+- `slow_cluster` reports slow payments when no single node is to blame.
+- `unusual_refusals` reports a reason for refusal that has become much more frequent than before.
 """
 
 from collections import Counter
@@ -35,7 +38,7 @@ _SLOWER_MIN: Final = 5.0
 _LONGER_S_MIN: Final = 0.02
 _SLOW_FOR_S: Final = 20.0
 # Commit times are not compared with an earlier time if the load has since grown by more than this factor.
-_MORE_LOAD: Final = 1.5
+_LOAD_GROWTH_MAX: Final = 1.5
 # The whole cluster is slow if every node waits for a CPU for this share of the time, or has fsyncs this long.
 _ALL_STALLED: Final = 0.5
 _ALL_FSYNC_S: Final = 0.1
@@ -58,6 +61,8 @@ class SuspectEvidence(NamedTuple):
 
 
 class CommitTimes(NamedTuple):
+    """How long a commit takes now, and how long it took earlier under a similar load."""
+
     now_s: float
     before_s: float
 
@@ -75,10 +80,10 @@ def _verdicts(moment: ClusterMoment, window: SignalWindow, model: DecisionTree) 
         # All nodes have the same problem. Report only link problems here, and leave disks and CPUs to `slow_cluster`.
         return {Suspect(None, suspect.cause): evidence} if suspect.cause in _LINK_CAUSES else {}
     blamed = {suspect.node for suspect in suspects}
-    rest = {ends: window.of_links([ends]) for ends in window.links if blamed.isdisjoint(ends)}
-    for ends, signals in rest.items():
+    by_link = {ends: window.of_links([ends]) for ends in window.links if blamed.isdisjoint(ends)}
+    for ends, signals in by_link.items():
         cause = model.decide(signals)
-        if cause is Cause.LOSSY_LINK or (cause is Cause.SLOW_LINK and _stands_out(signals, list(rest.values()))):
+        if cause is Cause.LOSSY_LINK or (cause is Cause.SLOW_LINK and _stands_out(signals, list(by_link.values()))):
             name, peer = _blame(moment, window, ends, cause)
             suspects.setdefault(Suspect(name, cause), SuspectEvidence(signals, peer))
     return suspects
@@ -100,11 +105,12 @@ def _blame(moment: ClusterMoment, window: SignalWindow, ends: tuple[str, str], c
     If one end's other links are worse than the other end's, that node is at fault, and peer is "". Otherwise only this
     link is bad: the blame goes to an end that is not the leader, and peer is the opposite end.
     """
-    signal, good = ("loss", 0.0) if cause is Cause.LOSSY_LINK else ("round_trip_ratio", _NEARLY_SLOW)
+    # A link counts as bad by the amount by which this signal exceeds the tolerated value.
+    signal, tolerated = ("loss", 0.0) if cause is Cause.LOSSY_LINK else ("round_trip_ratio", _NEARLY_SLOW)
 
     def badness(name: str) -> float:
         other_links = [link for link in window.links_of(name) if link != ends]
-        return sum(max(0.0, window.of_links([link])[signal] - good) for link in other_links)
+        return sum(max(0.0, window.of_links([link])[signal] - tolerated) for link in other_links)
 
     first, second = ends
     if badness(first) != badness(second):
@@ -116,6 +122,7 @@ def _blame(moment: ClusterMoment, window: SignalWindow, ends: tuple[str, str], c
 
 
 def _is_confirmed(moment: ClusterMoment, verdict: Suspect, peer: str, model: DecisionTree) -> bool:
+    """Return whether the tree gave the same verdict a moment ago. `peer` is "" unless a single link is blamed."""
     if verdict not in _verdicts_before(moment, CONFIRM_S, model):
         return False
     # Blaming a single link needs more proof, because a whole node's fault can look like that as it starts or ends. The
@@ -127,13 +134,18 @@ def _is_confirmed(moment: ClusterMoment, verdict: Suspect, peer: str, model: Dec
 
 
 def slow_nodes(moment: ClusterMoment, model: DecisionTree, lasting: Sequence[Finding]) -> Iterator[Finding]:
+    """Report nodes with a slow disk, CPU or link.
+
+    `lasting` has the findings of the previous diagnosis. A verdict that is among them keeps its start time, and needs
+    no new confirmation.
+    """
     window = SignalWindow(moment)
     leader = moment.leader
     for verdict, (signals, peer) in _verdicts(moment, window, model).items():
         since_s = next((known.since_s for known in lasting if (known.node, known.cause) == verdict), None)
         if since_s is None and not _is_confirmed(moment, verdict, peer, model):
             continue
-        since_s = since_s or _since(moment, verdict, model)
+        since_s = since_s or _estimate_start_s(moment, verdict, model)
         name, cause = verdict
         title = CONDITIONS[cause].title.format(node=name or "every node")
         if peer:
@@ -141,7 +153,7 @@ def slow_nodes(moment: ClusterMoment, model: DecisionTree, lasting: Sequence[Fin
         if cause in _LINK_CAUSES:
             evidence = _link_evidence(window, verdict, peer)
         else:
-            evidence = _own_evidence(moment, window, verdict, since_s)
+            evidence = _cpu_or_disk_evidence(moment, window, verdict, since_s)
         advice = CONDITIONS[cause].advice
         if leader is not None and leader.name == name:
             advice += " If it does not step aside, choose another leader: `raftpay member lead NAME`."
@@ -159,39 +171,43 @@ def slow_nodes(moment: ClusterMoment, model: DecisionTree, lasting: Sequence[Fin
 
 
 def _verdicts_before(moment: ClusterMoment, seconds: float, model: DecisionTree) -> dict[Suspect, SuspectEvidence]:
+    """Return the verdicts that the tree gives for the time `seconds` before this moment."""
     earlier = replace(moment, time_s=moment.time_s - seconds, is_present=False)
     return _verdicts(earlier, SignalWindow(earlier), model)
 
 
-def _since(moment: ClusterMoment, verdict: Suspect, model: DecisionTree) -> float:
+def _estimate_start_s(moment: ClusterMoment, verdict: Suspect, model: DecisionTree) -> float:
     """Estimate when the slowdown began, by searching back for the first time the decision tree gave this verdict.
 
     The tree's inputs are medians over WINDOW_S seconds, which react half a window late. The result corrects for that.
     """
-    held_s = CONFIRM_S
+    lasted_s = CONFIRM_S
     step_s = 2.0
-    while held_s < SAMPLES_MAX and verdict in _verdicts_before(moment, held_s + step_s, model):
-        held_s = held_s + step_s
+    # Go back in growing steps while the verdict holds. There is one sample a second, so SAMPLES_MAX also bounds the
+    # seconds. Then halve the step to narrow down the start.
+    while lasted_s < SAMPLES_MAX and verdict in _verdicts_before(moment, lasted_s + step_s, model):
+        lasted_s = lasted_s + step_s
         step_s = min(2 * step_s, 64.0)
     while (step_s := step_s / 2) >= 1:
-        if verdict in _verdicts_before(moment, held_s + step_s, model):
-            held_s += step_s
-    return moment.time_s - held_s - WINDOW_S / 2
+        if verdict in _verdicts_before(moment, lasted_s + step_s, model):
+            lasted_s += step_s
+    return moment.time_s - lasted_s - WINDOW_S / 2
 
 
-def _own_evidence(moment: ClusterMoment, window: SignalWindow, verdict: Suspect, since_s: float) -> str:
+def _cpu_or_disk_evidence(moment: ClusterMoment, window: SignalWindow, verdict: Suspect, since_s: float) -> str:
+    """Describe the suspect's CPU or disk, compared with the other nodes and with its own samples before `since_s`."""
     node = next(node for node in moment.nodes if node.name == verdict.node)
     own = window.own[node.name]
     others = window.others_of(node.name)
     before = moment.past(node, since_s - 1)
     past = measure_node(before) if len(before) > 3 else None
     if verdict.cause is Cause.STARVED_CPU:
-        was = "" if past is None else f", and it was {past.stalled:.0%} before"
+        earlier = "" if past is None else f", and it was {past.stalled:.0%} before"
         theirs = typical(other.stalled for other in others)
-        return f"The node waits for a CPU {own.stalled:.0%} of the time. For the others that is {theirs:.0%}{was}."
-    was = "" if past is None or past.fsync_s is None else f", and it took {span(past.fsync_s)} before"
+        return f"The node waits for a CPU {own.stalled:.0%} of the time. For the others that is {theirs:.0%}{earlier}."
+    earlier = "" if past is None or past.fsync_s is None else f", and it took {span(past.fsync_s)} before"
     theirs = typical(other.fsync_s for other in others)
-    return f"An fsync takes {span(own.fsync_s or 0)}. On the others it takes {span(theirs or 0)}{was}."
+    return f"An fsync takes {span(own.fsync_s or 0)}. On the others it takes {span(theirs or 0)}{earlier}."
 
 
 def _link_evidence(window: SignalWindow, verdict: Suspect, only_peer: str) -> str:
@@ -229,31 +245,32 @@ def _describe_round_trips(
     return evidence
 
 
-def _paying(moment: ClusterMoment, first_s: float, last_s: float) -> list[Sample]:
+def _commit_samples(moment: ClusterMoment, first_s: float, last_s: float) -> list[Sample]:
     """Return the samples of this period in which a leader committed requests."""
     samples = [sample for node in moment.nodes for sample in node.between(first_s, last_s)]
     return [sample for sample in samples if sample.commits]
 
 
 def _effect(moment: ClusterMoment, verdict: Suspect, since_s: float) -> str:
+    """Describe how the suspect's slowness affects payments, with the commit times now and before `since_s`."""
     name, cause = verdict
-    now_s = typical(sample.commit_s for sample in _paying(moment, moment.time_s - WINDOW_S / 2, moment.time_s))
-    before_s = typical(sample.commit_s for sample in _paying(moment, 0, since_s - 1))
+    now_s = typical(sample.commit_s for sample in _commit_samples(moment, moment.time_s - WINDOW_S / 2, moment.time_s))
+    before_s = typical(sample.commit_s for sample in _commit_samples(moment, 0, since_s - 1))
     leader = moment.leader
     if now_s is None:
-        taken = "No payments are arriving."
+        timing = "No payments are arriving."
     else:
-        taken = f"A commit takes {span(now_s)}" + ("." if before_s is None else f"; it took {span(before_s)} before.")
+        timing = f"A commit takes {span(now_s)}" + ("." if before_s is None else f"; it took {span(before_s)} before.")
     if name is None or leader is None:
-        return taken
+        return timing
     if leader.name == name and cause is Cause.STARVED_CPU:
         # Report the event loop's delay separately, because commit times start only once the leader has read a request.
         waits_s = typical(sample.loop_delay_max_s for sample in moment.recent(leader, WINDOW_S / 2)) or 0.0
-        return f"{name} leads, so every payment waits up to {span(waits_s)} until it is read. {taken}"
+        return f"{name} leads, so every payment waits up to {span(waits_s)} until it is read. {timing}"
     if leader.name == name and cause in _LINK_CAUSES:
-        return f"{name} leads, so every payment passes through it. {taken}"
+        return f"{name} leads, so every payment passes through it. {timing}"
     disk = "'s disk" if cause is Cause.SLOW_DISK else ""
-    return f"Payments do not wait for {name}{disk} while a majority is faster; they may if another node fails. {taken}"
+    return f"Payments do not wait for {name}{disk} while a majority is faster; they may if another node fails. {timing}"
 
 
 def slow_cluster(moment: ClusterMoment) -> Iterator[Finding]:
@@ -263,9 +280,10 @@ def slow_cluster(moment: ClusterMoment) -> Iterator[Finding]:
         if len(samples := moment.recent(node, _SLOW_FOR_S)) >= _SLOW_SAMPLES_MIN:
             measurements.append(measure_node(samples))
     up_count = sum(map(moment.is_up, moment.nodes))
+    # Judge only if there are enough samples of as many nodes as are up, and of at least two.
     if len(measurements) < max(2, up_count):
         return
-    slower = _try_slower(moment)
+    slower = _try_slower_commits(moment)
     if (shared := _shared_cause(measurements, slower)) is None:
         return
     cause, evidence = shared
@@ -282,7 +300,9 @@ def slow_cluster(moment: ClusterMoment) -> Iterator[Finding]:
 def _shared_cause(measurements: Sequence[NodeMeasurements], slower: CommitTimes | None) -> tuple[Cause, str] | None:
     """Return what slows all nodes down, and the evidence, or None if nothing does.
 
-    The healthiest node decides. If commits have become `slower`, a weaker symptom is enough.
+    Even the healthiest node must have the symptom. `slower` is None unless commits have become much slower. If they
+    have, a weaker symptom is enough: a fifth of the usual limit on waiting for a CPU, or fsyncs that take a quarter of
+    a commit's time.
     """
     stalled = min(own.stalled for own in measurements)
     fsync_s = min(own.fsync_s or 0.0 for own in measurements)
@@ -308,28 +328,35 @@ def _all_slow_since(moment: ClusterMoment, slower: CommitTimes | None) -> float:
     return min(since_s or moment.time_s, moment.time_s - _SLOW_FOR_S / 2)
 
 
-def _try_slower(moment: ClusterMoment) -> CommitTimes | None:
+def _try_slower_commits(moment: ClusterMoment) -> CommitTimes | None:
     """Return the commit times if commits are much slower than before under a similar load, else None."""
-    border_s = moment.time_s - _SLOW_FOR_S
-    now = _paying(moment, border_s, moment.time_s)
-    before = _paying(moment, 0, border_s)
+    window_start_s = moment.time_s - _SLOW_FOR_S
+    now = _commit_samples(moment, window_start_s, moment.time_s)
+    before = _commit_samples(moment, 0, window_start_s)
     if min(len(now), len(before)) < _SLOW_FOR_S / 2:
         return None
     # Use the lower quartile, so that commits count as slow only if three quarters of the recent seconds were slow.
     now_s = sorted(sample.commit_s or 0.0 for sample in now)[len(now) // 4]
-    alike = _under_similar_load(before, now)
-    if len(alike) < _SLOW_FOR_S / 2:
+    comparable = _under_similar_load(before, now)
+    if len(comparable) < _SLOW_FOR_S / 2:
         return None
-    before_s = typical(sample.commit_s for sample in alike) or now_s
+    before_s = typical(sample.commit_s for sample in comparable) or now_s
     is_slower = now_s > max(before_s * _SLOWER_MIN, before_s + _LONGER_S_MIN)
     return CommitTimes(now_s, before_s) if is_slower else None
 
 
 def _under_similar_load(before: Sequence[Sample], now: Sequence[Sample]) -> list[Sample]:
-    """Return the samples of `before` whose load was not much lower than it is now."""
+    """Return the samples of `before` whose load was not much lower than it is now.
+
+    The items answered (`events`) may have grown by the factor _LOAD_GROWTH_MAX, and the CPU use by twice that.
+    """
     events = typical(sample.events for sample in now) or 0
     cpu = typical(sample.cpu for sample in now) or 0
-    return [sample for sample in before if sample.events * _MORE_LOAD >= events and sample.cpu * 2 * _MORE_LOAD >= cpu]
+    return [
+        sample
+        for sample in before
+        if sample.events * _LOAD_GROWTH_MAX >= events and sample.cpu * 2 * _LOAD_GROWTH_MAX >= cpu
+    ]
 
 
 def _share_machine(nodes: Sequence[ObservedNode]) -> bool:
@@ -337,7 +364,8 @@ def _share_machine(nodes: Sequence[ObservedNode]) -> bool:
     return len(machines) == 1 and "" not in machines
 
 
-# A reason is unusual if, in this window, it ends this many requests, this share of all, and this many times its usual.
+# A reason for refusal is unusual if, in the last _WINDOW_S seconds, it was given at least _COUNT_MIN times, for at
+# least _SHARE_MIN of all requests, and that share is at least _TIMES_USUAL_MIN times the reason's usual share.
 _WINDOW_S: Final = 20.0
 _COUNT_MIN: Final = 30
 _SHARE_MIN: Final = 0.2
@@ -345,15 +373,17 @@ _TIMES_USUAL_MIN: Final = 4.0
 # A refusal reason's usual frequency counts as known only if at least this many earlier seconds had requests.
 _HISTORY_MIN: Final = 10
 # These error codes never count as unusual refusals, because clients get them at every leader change and upgrade.
-_ROUTINE: Final = ("not_leader", "unavailable", "unknown", "method_not_found", "unsupported")
+_ROUTINE_ERRORS: Final = ("not_leader", "unavailable", "unknown", "method_not_found", "unsupported")
 
 
-def _reasons(sample: Sample) -> dict[str, int]:
-    return sample.declined | {code: count for code, count in sample.refused.items() if code not in _ROUTINE}
+def _refusals_by_reason(sample: Sample) -> dict[str, int]:
+    """Count the sample's refusals by reason: transfers that the ledger declined, and requests that got an error."""
+    return sample.declined | {code: count for code, count in sample.refused.items() if code not in _ROUTINE_ERRORS}
 
 
 def _total(sample: Sample) -> int:
-    return sample.events + sum(count for code, count in sample.refused.items() if code not in _ROUTINE)
+    """Count the items that the node answered in this sample, plus the requests that got a non-routine error."""
+    return sample.events + sum(count for code, count in sample.refused.items() if code not in _ROUTINE_ERRORS)
 
 
 def unusual_refusals(moment: ClusterMoment) -> Iterator[Finding]:
@@ -362,7 +392,7 @@ def unusual_refusals(moment: ClusterMoment) -> Iterator[Finding]:
     counts = Counter[str]()
     total = 0
     for _, sample in recent:
-        counts += Counter(_reasons(sample))
+        counts += Counter(_refusals_by_reason(sample))
         total += _total(sample)
     for reason, count in counts.most_common():
         if count < max(_COUNT_MIN, total * _SHARE_MIN):
@@ -370,8 +400,9 @@ def unusual_refusals(moment: ClusterMoment) -> Iterator[Finding]:
         usual = _usual_share(moment, reason)
         if usual is None or count / total < usual * _TIMES_USUAL_MIN:
             continue
-        node, _ = max(recent, key=lambda pair: _reasons(pair[1]).get(reason, 0))
-        since_s = min(refuser.start_of(sample) for refuser, sample in recent if reason in _reasons(sample))
+        # Name the node that had the most such refusals in one sample.
+        node, _ = max(recent, key=lambda pair: _refusals_by_reason(pair[1]).get(reason, 0))
+        since_s = min(refuser.start_of(sample) for refuser, sample in recent if reason in _refusals_by_reason(sample))
         # A reason that is normally absent may have begun before the window.
         if not usual and (unbroken_s := _refusing_since(moment, node, reason)):
             since_s = min(since_s, unbroken_s)
@@ -395,11 +426,11 @@ def _usual_share(moment: ClusterMoment, reason: str) -> float | None:
     for node in moment.nodes:
         for sample in moment.past(node, moment.time_s - _WINDOW_S):
             if total := _total(sample):
-                shares.append(_reasons(sample).get(reason, 0) / total)
+                shares.append(_refusals_by_reason(sample).get(reason, 0) / total)
     if len(shares) < _HISTORY_MIN:
         return None
     return sorted(shares)[len(shares) // 4]
 
 
 def _refusing_since(moment: ClusterMoment, node: ObservedNode, reason: str) -> float | None:
-    return moment.since(node, lambda sample: reason in _reasons(sample))
+    return moment.since(node, lambda sample: reason in _refusals_by_reason(sample))

@@ -1,4 +1,12 @@
-"""Health rules about availability: a missing leader, and nodes that are down, cut off, lagging or restarting."""
+"""Health rules about availability: a missing leader, and nodes that are down, cut off, lagging or restarting.
+
+diagnosis.py calls each `find_…` function with a `ClusterMoment`, which is the present or a past time. For the present,
+the rules have each node's *status*, its answer to our request. For any time they have its *samples*, the measurements
+that it takes every second, which include the replies that it got from each peer. Older releases take no samples.
+
+"We" are the program that polls the nodes. A node that gives us no status is *silent*. It is *down* only if its peers do
+not hear from it either, and it did not answer us with an error.
+"""
 
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
@@ -17,13 +25,16 @@ from raftpay.protocol import NodeStatus
 
 # A missing node or leader is reported only after this long, because a normal restart or election takes less.
 GRACE_S: Final = 10.0
+# A node lags if it has lacked a committed entry for more than this many seconds, and is not catching up.
 _BEHIND_S_MAX: Final = 10.0
 # A node of an older release counts as lagging if its ledger's time is this many seconds behind. The limit is above
 # _BEHIND_S_MAX because an idle cluster advances that time only every ten seconds.
 _LEDGER_BEHIND_S_MAX: Final = 30.0
-# Before 0.8, a node does not report a fetch. It is assumed if it writes this many bytes a second more than the leader.
+# Before release 0.8, a node does not report that it is catching up. It is assumed to be fetching a snapshot if it
+# writes this many bytes a second more than the leader.
 _FETCHING_BYTES_S: Final = 256 * 1024
-# Within this window, a node may start _STARTS_MAX times, and the leader may change _TERMS_MAX times without a restart.
+# Flapping is reported if, within this window, a node starts more than _STARTS_MAX times, or there are more than
+# _TERMS_MAX leaders that no restart explains.
 _FLAPPING_WINDOW_S: Final = 120.0
 _STARTS_MAX: Final = 4
 _TERMS_MAX: Final = 6
@@ -76,7 +87,10 @@ def _failure_margin(moment: ClusterMoment, down: Sequence[ObservedNode]) -> int:
 
 
 def _answering_only_peers(moment: ClusterMoment, silent: Sequence[ObservedNode]) -> Iterator[Finding]:
-    """This finding can be a brief false alarm: a node that is shutting down also answers only its peers."""
+    """Report the nodes that their peers hear from, but that do not answer us.
+
+    This can be a brief false alarm: a node that is shutting down also answers only its peers.
+    """
     for node in silent:
         if not node.refusal and _is_heard_now(moment, node):
             evidence = f"Its peers reach the node, but it does not answer at {node.address}.{_dns_note(node)}"
@@ -84,16 +98,17 @@ def _answering_only_peers(moment: ClusterMoment, silent: Sequence[ObservedNode])
 
 
 def _node_down(moment: ClusterMoment, node: ObservedNode, effect: str) -> Finding:
-    silence = _silence(moment, node)
+    """Return the finding that a node is down, dated from when its peers or we lost it, whichever was first."""
+    silence = _silence_clause(moment, node)
     if moment.is_present:
         evidence = f"The node does not answer at {node.address}{silence}{_dns_note(node)}"
     else:
         evidence = f"The node took no samples{silence}"
-    heard_s = _heard_s(moment, node)
+    heard_s = _last_heard_s(moment, node)
     return finding(
         "node_down",
         node.name,
-        evidence + _outlook(moment, node),
+        evidence + _replacement_note(moment, node),
         since_s=min(heard_s, node.silent_since_s or heard_s) if heard_s else None,
         effect=effect,
         why=[f"silent for more than {GRACE_S:g} s, or with no node left that could tell for how long"],
@@ -110,7 +125,7 @@ def awaited_voters(statuses: Sequence[NodeStatus]) -> list[NodeStatus]:
     # A voter that has stored the log, and is only slow to apply it, holds up no payment.
     lacking = {peer.name for peer in connected if (peer.match_index or 0) < leader.commit_index}
     awaited = [status for status in statuses if status.catch_up is not None and status.name in lacking]
-    # The leader counts too.
+    # `peers` does not include the leader, so add 1 to both counts.
     voter_count = 1 + len(other_voters)
     storing_count = 1 + len(connected) - len(awaited)
     return [] if 2 * storing_count > voter_count else awaited
@@ -123,10 +138,11 @@ def _elected_leader(statuses: Sequence[NodeStatus]) -> NodeStatus | None:
 
 
 def _waiting_for_catch_up(moment: ClusterMoment, awaited: Sequence[NodeStatus]) -> Finding:
+    """Return the finding that payments have stopped until the `awaited` voters have caught up."""
     longest_s = max(status.catch_up.elapsed_s for status in awaited if status.catch_up)
     leader = moment.leader
     return finding(
-        # A new leader counts as one only once a majority has stored its first entry.
+        # `moment.leader` is None for a newly elected leader until a majority has stored that leader's first entry.
         "no_quorum" if leader is None else "payments_refused",
         None if leader is None else leader.name,
         " ".join(["A payment must be stored by a majority.", *catch_up_notes(awaited)]),
@@ -139,12 +155,13 @@ def _waiting_for_catch_up(moment: ClusterMoment, awaited: Sequence[NodeStatus]) 
 
 
 def _dns_note(node: ObservedNode) -> str:
+    """Return a sentence to append if the node's name could not be looked up properly, or else ""."""
     return node.dns_problem and f" Check the name servers first: on the machine that asked, {node.dns_problem}."
 
 
-def _silence(moment: ClusterMoment, node: ObservedNode) -> str:
+def _silence_clause(moment: ClusterMoment, node: ObservedNode) -> str:
     """Return a clause such as ", and the others last heard from it 5 s ago.", or just "." if that is unknown."""
-    replied_s, listening_s = _contact_s(moment, node)
+    replied_s, listening_s = _contact_with_peers(moment, node)
     if replied_s:
         return f", and the others last heard from it {span(max(1, moment.time_s - replied_s))} ago."
     if listening_s:
@@ -152,7 +169,7 @@ def _silence(moment: ClusterMoment, node: ObservedNode) -> str:
     return "."
 
 
-def _outlook(moment: ClusterMoment, node: ObservedNode) -> str:
+def _replacement_note(moment: ClusterMoment, node: ObservedNode) -> str:
     """Return the leader's statement on whether a spare will replace this node, or ""."""
     if node.is_spare or moment.leader is None:
         return ""
@@ -172,7 +189,7 @@ def _was_down(moment: ClusterMoment, node: ObservedNode) -> bool:
 
     A gap in the node's own measurements proves nothing: it may run an older release, have a new disk, or be new.
     """
-    if heard_s := _heard_s(moment, node):
+    if heard_s := _last_heard_s(moment, node):
         return heard_s < moment.time_s - FRESH_S
     return not any(map(moment.is_up, moment.nodes))
 
@@ -195,29 +212,31 @@ def _is_heard_now(moment: ClusterMoment, node: ObservedNode) -> bool:
     return False
 
 
-def _heard_s(moment: ClusterMoment, node: ObservedNode) -> float:
-    """Return when the node's peers last heard from it, as far back as their records go. 0 means unknown."""
-    replied_s, listening_s = _contact_s(moment, node)
+def _last_heard_s(moment: ClusterMoment, node: ObservedNode) -> float:
+    """Return when a peer last heard from the node or, if none did, when the peers' records begin. 0 means unknown."""
+    replied_s, listening_s = _contact_with_peers(moment, node)
     return replied_s or listening_s
 
 
-def _contact_s(moment: ClusterMoment, node: ObservedNode) -> _Contact:
-    # Older releases take no samples and reply only to a leader, so for them an open connection is the sign of life.
-    # A node that does not answer us has no samples either, but may hang with its connections open.
-    is_old = not node.samples and node.status is not None
-    shows_life = attrgetter("is_connected" if is_old else "replies")
-    replied = []
-    listening = []
+def _contact_with_peers(moment: ClusterMoment, node: ObservedNode) -> _Contact:
+    """Search the other nodes' samples for the last sign of life from this node, and for the start of their records."""
+    # The sign of life is normally a reply. But older releases reply only to a leader, so for them an open connection
+    # counts. Such a node is recognised by giving a status but no samples. A node that gives neither does not count as
+    # old, because it may hang with its connections open.
+    is_older_release = not node.samples and node.status is not None
+    shows_life = attrgetter("is_connected" if is_older_release else "replies")
+    last_reply_times_s = []
+    record_starts_s = []
     for other in moment.others(node):
         samples = [sample for sample in moment.past(other) if node.name in sample.peers]
         if not samples:
             continue
-        listening.append(other.start_of(samples[0]))
+        record_starts_s.append(other.start_of(samples[0]))
         for sample in reversed(samples):
             if shows_life(sample.peers[node.name]):
-                replied.append(other.time_of(sample))
+                last_reply_times_s.append(other.time_of(sample))
                 break
-    return _Contact(replied_s=max(replied, default=0.0), listening_s=min(listening, default=0.0))
+    return _Contact(replied_s=max(last_reply_times_s, default=0.0), listening_s=min(record_starts_s, default=0.0))
 
 
 def _no_quorum(moment: ClusterMoment, down: list[ObservedNode], *, has_majority: bool) -> Finding:
@@ -233,13 +252,13 @@ def _no_quorum(moment: ClusterMoment, down: list[ObservedNode], *, has_majority:
 
 def _leaderless_since(moment: ClusterMoment) -> float | None:
     """Return when a node last knew a leader. If none ever did, return when the records begin, or None without any."""
-    led = []
-    began = []
+    times_with_leader_s = []
+    record_starts_s = []
     for node in moment.nodes:
         if samples := moment.past(node):
-            began.append(node.start_of(samples[0]))
-            led += [node.time_of(sample) for sample in samples if sample.has_leader]
-    return max(led) if led else min(began, default=None)
+            record_starts_s.append(node.start_of(samples[0]))
+            times_with_leader_s += [node.time_of(sample) for sample in samples if sample.has_leader]
+    return max(times_with_leader_s) if times_with_leader_s else min(record_starts_s, default=None)
 
 
 def find_unreachable(moment: ClusterMoment) -> Iterator[Finding]:
@@ -256,6 +275,7 @@ def find_unreachable(moment: ClusterMoment) -> Iterator[Finding]:
 
 def _cut_since(moment: ClusterMoment, leader: ObservedNode, node: ObservedNode) -> float | None:
     """Return since when the leader has had no reply from this running node, or None if that is within the grace."""
+    # A running node takes a sample each second. With fewer samples, it did not run for the whole grace period.
     if len(moment.recent(node, GRACE_S)) < GRACE_S - 1 or not moment.is_up(node):
         return None
     since_s = moment.since(leader, lambda sample: (peer := sample.peers.get(node.name)) and not peer.replies)
@@ -263,6 +283,7 @@ def _cut_since(moment: ClusterMoment, leader: ObservedNode, node: ObservedNode) 
 
 
 def find_lagging(moment: ClusterMoment) -> Iterator[Finding]:
+    """Report the nodes that are far behind the leader in applying the log, and are not catching up."""
     if (leader := moment.leader) is None:
         return
     for node in moment.others(leader):
@@ -282,17 +303,18 @@ def find_lagging(moment: ClusterMoment) -> Iterator[Finding]:
 
 def _lag_by_samples(moment: ClusterMoment, leader: ObservedNode, node: ObservedNode) -> _Lag | None:
     """Return the node's lag if it is far behind and is not catching up. Otherwise return None."""
-    own = moment.recent(node, GRACE_S)
-    ahead = moment.recent(leader, GRACE_S)
-    if not own or not ahead or moment.latest(node) is None:
+    node_samples = moment.recent(node, GRACE_S)
+    leader_samples = moment.recent(leader, GRACE_S)
+    if not node_samples or not leader_samples or moment.latest(node) is None:
         return None
-    if own[-1].uptime_s < 2 * GRACE_S:
+    # Give a node that has just started time to catch up.
+    if node_samples[-1].uptime_s < 2 * GRACE_S:
         return None
-    applied = own[-1].applied_index
+    applied = node_samples[-1].applied_index
     since_s = moment.since(leader, lambda sample: sample.commit_index > applied)
-    if since_s is None or _is_catching_up(own, ahead):
+    if since_s is None or _is_catching_up(node_samples, leader_samples):
         return None
-    lag = _Lag(entries=ahead[-1].commit_index - applied, behind_s=moment.time_s - since_s)
+    lag = _Lag(entries=leader_samples[-1].commit_index - applied, behind_s=moment.time_s - since_s)
     return lag if lag.behind_s > _BEHIND_S_MAX else None
 
 
@@ -300,21 +322,26 @@ def _lag_by_statuses(moment: ClusterMoment, leader: ObservedNode, node: Observed
     """Judge the lag by the ledger's time, if the node or the leader runs an older release that takes no samples."""
     if node.samples and leader.samples:
         return None
-    own = moment.status(node)
-    ahead = moment.status(leader)
-    if own is None or ahead is None or own.uptime_s <= 2 * GRACE_S:
+    node_status = moment.status(node)
+    leader_status = moment.status(leader)
+    if node_status is None or leader_status is None or node_status.uptime_s <= 2 * GRACE_S:
         return None
-    lag = _Lag(entries=ahead.commit_index - own.applied_index, behind_s=(ahead.ledger_time - own.ledger_time) / 1e9)
+    lag = _Lag(
+        entries=leader_status.commit_index - node_status.applied_index,
+        behind_s=(leader_status.ledger_time - node_status.ledger_time) / 1e9,
+    )
     return lag if lag.behind_s > _LEDGER_BEHIND_S_MAX and lag.entries > 1 else None
 
 
-def _is_catching_up(own: Sequence[Sample], ahead: Sequence[Sample]) -> bool:
+def _is_catching_up(own: Sequence[Sample], leaders: Sequence[Sample]) -> bool:
+    """Return whether the node gains on the leader or fetches what it lacks, by its `own` samples and the leader's."""
     if own[-1].is_catching_up is not None:
         return any(sample.is_catching_up for sample in own)
-    # An older release does not say. Without this estimate, its catch-up would fail `doctor` in a rolling upgrade.
-    gained = own[-1].applied_index - own[0].applied_index - (ahead[-1].commit_index - ahead[0].commit_index)
-    written = sum(sample.written_bytes for sample in own) - sum(sample.written_bytes for sample in ahead)
-    return gained > 0 or written > _FETCHING_BYTES_S * GRACE_S
+    # An older release does not report a catch-up, so infer it: the node applied more entries than the leader committed,
+    # or wrote much more than the leader. Otherwise its catch-up would fail `doctor` in a rolling upgrade.
+    gained = own[-1].applied_index - own[0].applied_index - (leaders[-1].commit_index - leaders[0].commit_index)
+    extra_bytes = sum(sample.written_bytes for sample in own) - sum(sample.written_bytes for sample in leaders)
+    return gained > 0 or extra_bytes > _FETCHING_BYTES_S * GRACE_S
 
 
 def find_flapping(moment: ClusterMoment) -> Iterator[Finding]:
@@ -335,6 +362,7 @@ def find_flapping(moment: ClusterMoment) -> Iterator[Finding]:
                 why=[f"more than {_STARTS_MAX} starts"],
             )
     terms = _recent_terms(moment)
+    # Each start of a node can explain one change of leader.
     if len(terms) - start_count > _TERMS_MAX:
         evidence = f"There were {len(terms)} leaders in {span(_FLAPPING_WINDOW_S)}."
         why = f"more than {_TERMS_MAX} changes that no restart explains"
@@ -342,7 +370,7 @@ def find_flapping(moment: ClusterMoment) -> Iterator[Finding]:
 
 
 def _recent_starts(moment: ClusterMoment, node: ObservedNode) -> list[float]:
-    """Return the times of the samples at which the node's uptime has not grown as it should."""
+    """Return the times of the node's recent starts, which show as samples whose uptime has not grown as it should."""
     pairs = pairwise(moment.recent(node, _FLAPPING_WINDOW_S))
     return [node.time_of(new) for old, new in pairs if new.uptime_s < old.uptime_s + new.span_s / 2]
 
@@ -360,7 +388,7 @@ def _recent_terms(moment: ClusterMoment) -> dict[int, float]:
 def find_self_reported(moment: ClusterMoment) -> Iterator[Finding]:
     """Report the problems that the nodes state in their own status."""
     leader = moment.leader
-    ledgers: dict[int, list[str]] = {}
+    by_ledger: dict[int, list[str]] = {}
     for node in moment.nodes:
         if (status := moment.status(node)) is None:
             continue
@@ -369,13 +397,14 @@ def find_self_reported(moment: ClusterMoment) -> Iterator[Finding]:
             if evidence:
                 is_about_node = "{node}" in CONDITIONS[name].title
                 yield finding(name, node.name if is_about_node else None, f"{evidence}.")
+        # `members_index` is 0 while a node is new or being rebuilt. `waits_for` says what keeps it from taking part.
         waits_to_join = status.waits_for and not status.members_index
         if leader is not None and waits_to_join and status.uptime_s > 2 * GRACE_S:
             title = f"{node.name} does not take part"
             evidence = f"The node says: {status.waits_for}."
             yield finding("lagging", node.name, evidence, title=title, effect="None yet.", cause=Cause.UNKNOWN)
         if status.founding_id:
-            ledgers.setdefault(status.founding_id, []).append(node.name)
-    if len(ledgers) > 1:
-        groups = "; ".join(map(", ".join, ledgers.values()))
-        yield finding("several_ledgers", None, f"{len(ledgers)} ledgers were bootstrapped separately: {groups}.")
+            by_ledger.setdefault(status.founding_id, []).append(node.name)
+    if len(by_ledger) > 1:
+        groups = "; ".join(map(", ".join, by_ledger.values()))
+        yield finding("several_ledgers", None, f"{len(by_ledger)} ledgers were bootstrapped separately: {groups}.")

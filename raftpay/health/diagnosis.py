@@ -1,4 +1,12 @@
-"""Runs all health rules for one moment, drops findings that merely follow from other findings, and writes a summary."""
+"""Runs all health rules for one moment, drops findings that merely follow from other findings, and writes a summary.
+
+`diagnose_cluster` is the entry point, and does no I/O: the caller has already polled the nodes. Each rule takes a
+`ClusterMoment` and yields findings. Because the nodes keep their per-second measurements (*samples*) for 15 minutes,
+`diagnose_past` and `past_findings` can run the same rules for earlier times.
+
+An *absence* is a finding about a missing node or leader. For its first seconds, the *grace period*, it is only listed
+as pending. A finding whose `effect` is STOPPED means that payments have stopped.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
@@ -20,6 +28,7 @@ from raftpay.health.setup_notes import (
     zone_notes,
 )
 
+# The rules that are independent of other findings. `diagnose_cluster` calls the remaining rules itself.
 _RULES: Final = (
     availability_rules.find_unreachable,
     availability_rules.find_flapping,
@@ -31,6 +40,7 @@ _RULES: Final = (
     resource_rules.find_expiring_certificates,
     unusual_refusals,
 )
+# The rank of each condition by urgency, from 0 for the most urgent.
 _ORDER: Final = {name: number for number, name in enumerate(CONDITIONS)}
 # `past_findings` diagnoses the past at intervals of this many seconds.
 _STEP_S: Final = 3.0
@@ -60,6 +70,7 @@ def diagnose_cluster(
     findings = [absence for absence in absences if absence not in pending]
 
     slow = _without_down_nodes(slow_nodes(moment, model or default_model(), lasting), absences)
+    # Look for a slowdown of the whole cluster only if no slow node or link was found.
     findings += slow or slow_cluster(moment)
     for rule in _RULES:
         findings += rule(moment)
@@ -106,13 +117,15 @@ def _new_among(candidates: Iterable[Finding], known: Iterable[Finding]) -> list[
 
 def _worth_showing(findings: list[Finding]) -> list[Finding]:
     """Sort the findings by urgency, and drop those that a graver one makes needless or dangerous."""
+    # Once the backup as a whole has stalled, omit the findings about single nodes that cannot back up.
     if any(finding.condition == "backup_stalled" for finding in findings):
         findings = [finding for finding in findings if finding.condition != "cannot_back_up"]
     findings = sorted(findings, key=lambda finding: (finding.effect != STOPPED, _ORDER[finding.condition]))
     forks = [finding for finding in findings if finding.condition == "log_forked"]
     if not forks:
         return findings
-    # Advice for lesser findings, such as to rebuild a node that lags, could destroy the only copy of a payment.
+    # The log has forked, so show only the fork and what stops payments. Advice for lesser findings, such as to rebuild
+    # a node that lags, could destroy the only copy of a payment.
     stopping = [finding for finding in findings if finding.effect == STOPPED]
     sentences = dict.fromkeys(fork.evidence for fork in forks)  # A node may repeat what another has reported.
     return [replace(forks[0], evidence=" ".join(sentences)), *stopping]
@@ -120,8 +133,8 @@ def _worth_showing(findings: list[Finding]) -> list[Finding]:
 
 def known_since(nodes: Sequence[ObservedNode]) -> float | None:
     """Return the earliest time for which a majority of the nodes have recorded measurements, or None if none has."""
-    firsts = sorted(node.time_of(node.samples[0]) for node in nodes if node.samples)
-    return firsts[len(firsts) // 2] if firsts else None
+    first_sample_times_s = sorted(node.time_of(node.samples[0]) for node in nodes if node.samples)
+    return first_sample_times_s[len(first_sample_times_s) // 2] if first_sample_times_s else None
 
 
 def diagnose_past(nodes: Sequence[ObservedNode], time_s: float, now_s: float) -> Diagnosis:
@@ -141,12 +154,12 @@ def past_findings(nodes: Sequence[ObservedNode], now_s: float) -> list[Finding]:
         is_now = time_s == now_s
         grace_s = 0 if is_now else availability_rules.GRACE_S
         diagnosis = diagnose_cluster(nodes, time_s, is_present=is_now, grace_s=grace_s, lasting=list(lasting.values()))
-        before = lasting
+        previous = lasting
         lasting = {}
         for finding in diagnosis.findings:
             # A problem keeps the description from the time when it was first seen.
-            lasting[finding.key] = before.get(finding.key) or replace(finding, since_s=finding.since_s or time_s)
-        ended += [replace(finding, until_s=time_s) for key, finding in before.items() if key not in lasting]
+            lasting[finding.key] = previous.get(finding.key) or replace(finding, since_s=finding.since_s or time_s)
+        ended += [replace(finding, until_s=time_s) for key, finding in previous.items() if key not in lasting]
     return sorted([*ended, *lasting.values()], key=lambda finding: finding.since_s or 0.0)
 
 
@@ -189,10 +202,12 @@ def _summary_without_findings(moment: ClusterMoment) -> str:
     if leader is None:
         return "Nothing is known to be wrong."
     status = moment.status(leader)
-    closed = ", but the ledger is read-only" if status is not None and not status.epoch.is_open else ""
+    read_only_note = ", but the ledger is read-only" if status is not None and not status.epoch.is_open else ""
     if len(moment.nodes) == 1:
-        return f"The cluster is healthy{closed}. It has only the node {leader.name}, so it is not fault tolerant."
-    are_up = f"{len(moment.nodes)} nodes are up, and {leader.name} leads{closed}"
+        return (
+            f"The cluster is healthy{read_only_note}. It has only the node {leader.name}, so it is not fault tolerant."
+        )
+    are_up = f"{len(moment.nodes)} nodes are up, and {leader.name} leads{read_only_note}"
     if behind := [status.name for status in moment.statuses if status.catch_up is not None]:
         verb = "is" if len(behind) == 1 else "are"
         return f"All {are_up}. Stop no other node while {' and '.join(behind)} {verb} catching up."

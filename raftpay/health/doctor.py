@@ -1,4 +1,9 @@
-"""The Doctor class, which polls all nodes through an AsyncClient and diagnoses the cluster from their reports."""
+"""The Doctor class, which polls all nodes through an AsyncClient and diagnoses the cluster from their reports.
+
+A poll asks each member for its status and for its new *samples*, the measurements that it takes every second.
+diagnosis.py then judges them. The list of members is refreshed when it changes, when a node has moved to another
+address, and when another cluster has taken over.
+"""
 
 import asyncio
 import time
@@ -28,24 +33,31 @@ class Doctor:
         self._client = client
         self._timeout_s = timeout_s
         self.nodes: list[ObservedNode] = []
+        # The findings of the last diagnosis, so that a lasting problem can keep its start time.
         self._findings: list[Finding] = []
+        # The index of the log entry from which the member list in `nodes` comes. It changes with the membership.
         self._members_index = 0
 
     async def examine(self) -> Diagnosis:
         """Poll every member and return a diagnosis. Raises ClientError if no call has yet got the member list."""
         if not self.nodes:
-            self._follow(await self._client.members(deadline_s=self._timeout_s))
-        moved, seen = await asyncio.gather(self._try_successor(), asyncio.gather(*map(self._observe, self.nodes)))
-        if moved is not None:
+            self._update_members(await self._client.members(deadline_s=self._timeout_s))
+        successor_members, observed = await asyncio.gather(
+            self._try_successor(), asyncio.gather(*map(self._observe, self.nodes))
+        )
+        # If another cluster has taken over, forget the old cluster and poll the new one.
+        if successor_members is not None:
             self.nodes = []
             self._findings = []
-            self._follow(moved)
-            seen = await asyncio.gather(*map(self._observe, self.nodes))
-        self.nodes = list(seen)
+            self._update_members(successor_members)
+            observed = await asyncio.gather(*map(self._observe, self.nodes))
+        self.nodes = list(observed)
         answering = [(node.status.members_index, node.address) for node in self.nodes if node.status is not None]
+        # `max(answering)` is the index of the newest member list, and the address of a node that has that list. If
+        # the index differs from ours, fetch the list and poll again.
         if answering and max(answering)[0] != self._members_index:
             with suppress(ClientError):
-                self._follow(await self._client.members(address=max(answering)[1], deadline_s=self._timeout_s))
+                self._update_members(await self._client.members(address=max(answering)[1], deadline_s=self._timeout_s))
                 self.nodes = list(await asyncio.gather(*map(self._observe, self.nodes)))
         elif 0 < len(answering) < len(self.nodes):
             await self._find_moved_nodes(max(answering)[1])
@@ -56,6 +68,8 @@ class Doctor:
     async def _try_successor(self) -> MemberList | None:
         """If another cluster, such as a standby, has taken over the ledger, return its members. Else return None."""
         with suppress(ClientError):
+            # Without an address, the client chooses the node. That node belongs to a successor if its ledger is live,
+            # and its cluster has no address in common with the known members.
             status = await self._client.status(deadline_s=self._timeout_s)
             if state_of(status) is LedgerState.LIVE and all(
                 node.address != status.leader_address for node in self.nodes
@@ -77,13 +91,17 @@ class Doctor:
             self.nodes = list(await asyncio.gather(*searches))
 
     async def _look_elsewhere(self, node: ObservedNode, address: str | None) -> ObservedNode:
-        """Return the node at `address` if it answers only there. The address may come from an outdated cluster file."""
+        """Try a silent node at `address`. Return it with that address if it answers there, and otherwise unchanged.
+
+        The answer must carry the node's name, because the address may come from an outdated cluster file.
+        """
         if node.status is not None or not address or address == node.address:
             return node
         moved = await self._observe(replace(node, address=address))
         return moved if moved.status is not None and moved.status.name == node.name else node
 
-    def _follow(self, members: MemberList) -> None:
+    def _update_members(self, members: MemberList) -> None:
+        """Make `nodes` match the member list, unless that is empty. Keep what is known of each node."""
         known = {node.name: node for node in self.nodes}
         self._members_index = members.index
         self.nodes = [
@@ -98,16 +116,17 @@ class Doctor:
         ] or self.nodes
 
     async def _observe(self, node: ObservedNode) -> ObservedNode:
+        """Poll one node, and return a copy of `node` with its status and new samples, or with why it gave none."""
         try:
             status = await self._client.status(address=node.address, deadline_s=self._timeout_s)
         except ClientError as error:
             refusal = str(error) if isinstance(error, Rejected) else ""
             return node.with_status(None, refusal, time.time(), dns_problem(node.address))
-        seen = node.with_status(status, "", time.time())
+        observed = node.with_status(status, "", time.time())
         # If the node's samples cannot be fetched, keep just its status. Older releases have no samples.
         with suppress(ClientError):
-            new = await self._client.indicators(
+            new_samples = await self._client.indicators(
                 after_s=node.after_s(status), address=node.address, deadline_s=self._timeout_s
             )
-            return seen.with_samples(new, time.time(), is_all=not node.after_s(status))
-        return seen
+            return observed.with_samples(new_samples, time.time(), is_all=not node.after_s(status))
+        return observed

@@ -1,4 +1,9 @@
-"""Says why no node leads, and what to do. It repeats what the nodes report, and guesses no cause."""
+"""Says why no node leads, and what to do. It repeats what the nodes report, and guesses no cause.
+
+availability_rules.py uses the text as the advice of the finding `no_quorum`. Two fields of a node's status matter most.
+`waits_for` is the node's own sentence on what keeps it from taking part in the cluster, or is empty. `members_index` is
+0 while the node knows no members, because it is new or is being rebuilt.
+"""
 
 from collections.abc import Sequence
 from typing import Final
@@ -7,12 +12,12 @@ from raftpay.health.conditions import CONDITIONS
 from raftpay.health.observations import ClusterMoment, ObservedNode
 from raftpay.protocol import NodeStatus
 
-_USUAL: Final = CONDITIONS["no_quorum"].advice
+_DEFAULT_ADVICE: Final = CONDITIONS["no_quorum"].advice
 FIRST_START: Final = (
     "If this cluster has never run, start each node with `sudo systemctl start raftpay@NAME` or `raftpay node run "
     "--name NAME`, and then run `raftpay found`. If it has run before: "
 )
-_OLD_COPIES: Final = (
+_OLD_COPIES_ADVICE: Final = (
     'If data directories are older copies, keep them all, and see "Volumes came back from snapshots" in the runbook.'
 )
 
@@ -22,29 +27,30 @@ def election_advice(moment: ClusterMoment, *, has_majority: bool) -> str:
     without_spares = [node for node in moment.nodes if not node.is_spare]
     statuses = list(filter(None, map(moment.status, without_spares)))
     waiting = [status for status in statuses if status.waits_for]
-    # A node that has no `members_index` is new, or is being rebuilt.
+    # If every node that answers is new or being rebuilt, quote the first one that says what it waits for.
     if waiting and not any(status.members_index for status in statuses):
         return f"A node says: {waiting[0].waits_for}."
     if _may_never_have_run(moment):
-        return FIRST_START + _USUAL
+        return FIRST_START + _DEFAULT_ADVICE
     if not has_majority:
-        return _USUAL
+        return _DEFAULT_ADVICE
     quotes = [f"{status.name} says: {status.waits_for}." for status in waiting if status.members_index]
     return " ".join([*quotes, _advice_for_running_majority(moment, statuses)])
 
 
 def _may_never_have_run(moment: ClusterMoment) -> bool:
+    """Return whether nothing shows that the cluster has ever run: no node gives a status, and none gave samples."""
     return moment.is_present and not moment.statuses and not any(node.samples for node in moment.nodes)
 
 
 def _advice_for_running_majority(moment: ClusterMoment, statuses: Sequence[NodeStatus]) -> str:
     """Say what may keep the running nodes from electing a leader. `statuses` leaves out the spares."""
     if statuses and not _can_elect(moment, statuses):
-        return f"{_OLD_COPIES} {_USUAL}"
+        return f"{_OLD_COPIES_ADVICE} {_DEFAULT_ADVICE}"
     if full := [status.name for status in statuses if status.is_disk_full]:
         return f"If no election ends within seconds, free disk space on {', '.join(full)}: a reserve may be used up."
-    if unable := [status for status in statuses if status.file_error]:
-        return " ".join(f"{status.name} cannot store a vote: {status.file_error}." for status in unable)
+    if with_file_error := [status for status in statuses if status.file_error]:
+        return " ".join(f"{status.name} cannot store a vote: {status.file_error}." for status in with_file_error)
     if links := _silent_links(moment):
         return (
             f"A majority is up, but {'; '.join(links)}. If that lasts, check their peer ports; their logs may say "
@@ -71,6 +77,7 @@ def _silent_links(moment: ClusterMoment) -> list[str]:
 
 
 def _silent_peers(moment: ClusterMoment, node: ObservedNode) -> set[str]:
+    """Return the peers to which the node has no connection, or from which its latest sample counts no reply."""
     silent = set[str]()
     if (status := moment.status(node)) is not None:
         silent |= {peer.name for peer in status.peers if not peer.connected}

@@ -72,18 +72,20 @@ class Diagnosis(Struct, frozen=True, kw_only=True):
 
 def span(seconds: float) -> str:
     """Format a duration in a suitable unit, such as "0.4 ms", "3.2 s", "3 min" or "5 d"."""
-    for least, size, unit in ((172_800, 86_400, "d"), (7200, 3600, "h"), (120, 60, "min"), (1, 1, "s")):
-        if seconds >= least:
-            return f"{figure(seconds / size)} {unit}"
+    for threshold_s, unit_s, unit in ((172_800, 86_400, "d"), (7200, 3600, "h"), (120, 60, "min"), (1, 1, "s")):
+        if seconds >= threshold_s:
+            return f"{figure(seconds / unit_s)} {unit}"
     return f"{figure(seconds * 1000)} ms"
 
 
 def size(count_bytes: float) -> str:
-    for least, unit in ((1e9, "GB"), (1e6, "MB")):
-        if count_bytes >= least:
-            return f"{figure(count_bytes / least)} {unit}"
+    """Format a number of bytes in a suitable unit, such as "40 kB" or "1.5 GB"."""
+    for unit_bytes, unit in ((1e9, "GB"), (1e6, "MB")):
+        if count_bytes >= unit_bytes:
+            return f"{figure(count_bytes / unit_bytes)} {unit}"
     return f"{count_bytes / 1000:.0f} kB"
 
 
 def figure(number: float) -> str:
+    """Format a number briefly: as a whole number from about 10 up ("1,234"), else with up to two digits ("3.2")."""
     return f"{number:,.0f}" if abs(number) >= 9.95 else f"{round(number, 2):.2g}"

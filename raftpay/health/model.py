@@ -1,11 +1,19 @@
 """Detects slow nodes with a decision tree over "signals": disk, CPU and network figures of the last ten seconds.
 
-Each signal is a median, so a brief hiccup does not move it. Some signals are ratios that compare a node with the
-others. A small constant is added to both terms of each ratio, so that two tiny values never give a large ratio.
+Every node measures itself once a second, as a `Sample` (raftpay/indicators.py). `SignalWindow` condenses the recent
+samples into the signals of one node or link, and `DecisionTree` turns those into a cause, such as a slow disk.
+anomaly_rules.py calls both. A node is *stalled* while it wants to run but gets no CPU.
 
-Rules find the other causes. These need a model because heavy load looks much like them. So the disk's signal leaves out
-the time for its bytes, the CPU's counts only timers that are late while the process is not running, and the network's
-leave out the delay in both nodes. A round trip between zones is compared only with its own past.
+The signals are medians or shares of the ten seconds, so a brief hiccup hardly moves them. Some are ratios that compare
+a node with the others. A small constant, the *floor*, is added to both terms of each ratio, so that two tiny values
+never give a large ratio. For example, fsyncs of 20 ms against 2 ms on the other nodes give an `fsync_ratio` of (20 +
+0.5) / (2 + 0.5) = 8.2.
+
+Plain rules find all other problems. Slowness needs a model because heavy load looks much like it. For the same reason,
+the signals leave out what load causes:
+- The fsync time excludes the time needed to write the data.
+- The stalled share counts a late timer only while the process is not running.
+- A round trip excludes the delays inside both nodes. Between zones, it is compared only with its own past.
 
 `make train-doctor` trains the tree (bench/doctor/) on signals from this same code, and writes model.json.
 """
@@ -32,20 +40,24 @@ _COVERED_S_MIN: Final = 6.0
 _STARTING_S: Final = 2.0
 # A node's catch-up or fetch distorts the signals if it fills this many of the last WINDOW_S seconds.
 _FETCHING_S_MIN: Final = 3.0
+# The floor of `fsync_ratio`.
 _FSYNC_FLOOR_S: Final = 0.0005
 # A node that is starved of CPU also measures slower fsyncs. To avoid blaming its disk, up to this many seconds are
 # added to both terms of its fsync ratio, in proportion to the share of time in which it could not run.
 _FSYNC_STALLED_S: Final = 0.02
+# The floors of `round_trip_ratio` and `stalled_ratio`.
 _ROUND_TRIP_FLOOR_S: Final = 0.001
-_SHARE_FLOOR: Final = 0.05
+_STALLED_FLOOR: Final = 0.05
 # An assumed disk speed in bytes per second. The time to write the data at this speed is subtracted from each fsync.
 _DISK_BYTES_S: Final = 100e6
+# The allowance for imprecise timers. This much of each node's event loop delay is not subtracted from a round trip.
 _TIMER_SLACK_S: Final = 0.001
 # An unexplained delay of this many seconds in a round trip counts as a lost packet. TCP retransmits after 0.2 s.
 _SPIKE_S: Final = 0.1
 # A node that cannot run for more than this share of the time delays messages by an amount that it cannot measure.
 _RUNNING_STALLED_MAX: Final = 0.35
 
+# The name of each signal, and its description in the explanation of a finding.
 SIGNALS: Final = {
     "fsync_ms": "fsync time, in ms",
     "fsync_ratio": "fsync time against the other nodes'",
@@ -63,6 +75,7 @@ Signals = dict[str, float]
 class NodeMeasurements:
     """A node's median and 75th-percentile fsync time, and the share of time in which it wanted the CPU but got none."""
 
+    # Both fsync times are None if no fsync was measured.
     fsync_s: float | None
     fsync_high_s: float | None
     stalled: float
@@ -76,11 +89,12 @@ class LinkMeasurements:
     usual_s: float
     # The share of recent seconds in which a packet was lost.
     loss: float
+    # True if both ends are in the same zone.
     is_local: bool
 
 
 class _LinkSecond(NamedTuple):
-    """One sample's part of a `LinkMeasurements`."""
+    """What one sample, of about a second, measured of a link. `_try_end` combines these into `LinkMeasurements`."""
 
     round_trip_s: float
     usual_s: float | None
@@ -93,8 +107,9 @@ class SignalWindow:
     `own` maps a node's name to its measurements, and `links` maps a pair of names to those of the link between them.
     Nodes and links with too few measurements are left out.
 
-    A node that fetches what it lacks is no baseline for the others, because its disk does other work than theirs. No
-    link is judged meanwhile: the fetch fills the sender's line, which its other links may share.
+    A node that is catching up or fetching history is no baseline for the others, because its disk does other work than
+    theirs. While any node fetches, no link is judged: the fetch uses up the sender's bandwidth, which the sender's
+    other links may share.
     """
 
     def __init__(self, moment: ClusterMoment) -> None:
@@ -105,6 +120,7 @@ class SignalWindow:
         self.links = {} if self._fetching else _measure_links(moment.nodes, recent)
 
     def links_of(self, name: str) -> list[tuple[str, str]]:
+        """Return the node's measured links, each as the names of its two ends."""
         return [ends for ends in self.links if name in ends]
 
     def others_of(self, name: str) -> list[NodeMeasurements]:
@@ -118,18 +134,21 @@ class SignalWindow:
         A high percentile is used because fsync times vary widely on a busy machine. If half of the other nodes have
         fast disks and half slow ones, this node's own past fsync times decide the baseline.
         """
-        known = [other.fsync_high_s for other in self.others_of(name) if other.fsync_high_s is not None]
-        if not known:
+        others_fsyncs_s = [other.fsync_high_s for other in self.others_of(name) if other.fsync_high_s is not None]
+        if not others_fsyncs_s:
             return None
-        fast_s = median_low(known)
-        slow_s = median_high(known)
+        # These are the two middle values. They are the same value if the count is odd.
+        fast_s = median_low(others_fsyncs_s)
+        slow_s = median_high(others_fsyncs_s)
         if slow_s < 2 * fast_s:
             return slow_s
+        # The others are split into fast and slow. Use the lower quartile of every third stored sample of this node, but
+        # keep it between twice the fast value and the slow value.
         node = next(node for node in self._moment.nodes if node.name == name)
-        past = sorted(
+        past_fsyncs_s = sorted(
             sample.fsync_s for sample in self._moment.past(node)[-SAMPLES_MAX::3] if sample.fsync_s is not None
         )
-        lower_quartile_s = past[len(past) // 4] if past else 0.0
+        lower_quartile_s = past_fsyncs_s[len(past_fsyncs_s) // 4] if past_fsyncs_s else 0.0
         return min(slow_s, max(2 * fast_s, lower_quartile_s))
 
     def expected_s(self, ends: tuple[str, str]) -> float:
@@ -140,12 +159,13 @@ class SignalWindow:
         link = self.links[ends]
         if not link.is_local:
             return link.usual_s
-        alike = [other.round_trip_s for other in self.links.values() if other.is_local]
-        return min([link.usual_s, *alike])
+        local_round_trips_s = [other.round_trip_s for other in self.links.values() if other.is_local]
+        return min([link.usual_s, *local_round_trips_s])
 
     def of_node(self, name: str) -> Signals:
         """Return the decision tree's inputs for a node. The network inputs describe the best of the node's links."""
         links = self.links_of(name)
+        # A single link does not show which of its ends is at fault, so it gives the node no network signals.
         signals = self.of_links(links if len(links) > 1 else [])
         if (own := self.own.get(name)) is not None:
             others_stalled = typical(other.stalled for other in self.others_of(name))
@@ -153,7 +173,7 @@ class SignalWindow:
             floor_s = _FSYNC_FLOOR_S + _FSYNC_STALLED_S * own.stalled
             signals["fsync_ratio"] = _ratio(own.fsync_s, self._expected_fsync_s(name), floor_s)
             signals["stalled"] = own.stalled
-            signals["stalled_ratio"] = _ratio(own.stalled, others_stalled, _SHARE_FLOOR)
+            signals["stalled_ratio"] = _ratio(own.stalled, others_stalled, _STALLED_FLOOR)
         return signals
 
     def of_links(self, chosen: Sequence[tuple[str, str]]) -> Signals:
@@ -197,23 +217,27 @@ def _fsync_s(sample: Sample) -> float | None:
 def _measure_links(
     nodes: Sequence[ObservedNode], recent: dict[str, list[Sample]]
 ) -> dict[tuple[str, str], LinkMeasurements]:
+    """Measure the link between each pair of nodes. `recent` has each node's samples in the window, by its name."""
     links = {}
-    for one, other in combinations(nodes, 2):
-        if (link := _try_link(one, other, recent)) is not None:
-            links[one.name, other.name] = link
+    for first, second in combinations(nodes, 2):
+        if (link := _try_link(first, second, recent)) is not None:
+            links[first.name, second.name] = link
     return links
 
 
-def _try_link(one: ObservedNode, other: ObservedNode, recent: dict[str, list[Sample]]) -> LinkMeasurements | None:
-    """Combine what both ends measured of a link, taking the better round trip and the worse loss."""
-    ends = [_try_end(one, other, recent), _try_end(other, one, recent)]
+def _try_link(first: ObservedNode, second: ObservedNode, recent: dict[str, list[Sample]]) -> LinkMeasurements | None:
+    """Combine what both ends measured of a link, taking the better round trip and the worse loss.
+
+    Return None if neither end has enough measurements.
+    """
+    ends = [_try_end(first, second, recent), _try_end(second, first, recent)]
     if not (links := [link for link in ends if link is not None]):
         return None
     return LinkMeasurements(
         round_trip_s=min(link.round_trip_s for link in links),
         usual_s=min(link.usual_s for link in links),
         loss=max(link.loss for link in links),
-        is_local=one.zone == other.zone,
+        is_local=first.zone == second.zone,
     )
 
 
@@ -229,7 +253,8 @@ def _try_end(near: ObservedNode, far: ObservedNode, recent: dict[str, list[Sampl
     round_trip_s = median_low(second.round_trip_s for second in measured)
     usual_s = min((second.usual_s for second in measured if second.usual_s is not None), default=round_trip_s)
     lossy_count = sum(second.has_lost_packet for second in measured)
-    # Never report a round trip below the link's usual one, or the other links would look slow by comparison.
+    # Never report a round trip below the link's usual one, or the other links would look slow by comparison. `is_local`
+    # is only a placeholder here: `_try_link` sets it.
     return LinkMeasurements(max(round_trip_s, usual_s), usual_s, loss=min(1.0, lossy_count / WINDOW_S), is_local=True)
 
 
@@ -262,6 +287,8 @@ def _try_second(
         delay_s = sample.loop_delay_s + max((other.loop_delay_s for other in there), default=0.0)
     else:
         delay_s = longest_delay_s
+    # The part of the slowest round trip that is left after allowing 1.5 times the fastest round trip, and twice the
+    # longest delays inside the nodes.
     unexplained_s = peer.round_trip_max_s - 1.5 * peer.round_trip_min_s - 2 * longest_delay_s
     return _LinkSecond(
         round_trip_s=max(0.0, peer.round_trip_min_s - max(0.0, delay_s - 2 * _TIMER_SLACK_S)),
@@ -275,6 +302,7 @@ def longest_loop_delay_s(samples: Iterable[Sample]) -> float:
 
 
 def _is_covered(samples: Iterable[Sample]) -> bool:
+    """Return whether the samples cover enough of the window to judge by them."""
     return sum(sample.span_s for sample in samples) >= _COVERED_S_MIN
 
 
@@ -284,6 +312,7 @@ def _is_fetching(samples: Iterable[Sample]) -> bool:
 
 
 def _ratio(own: float | None, others: float | None, floor: float) -> float:
+    """Return `own` divided by `others`, with `floor` added to both. If either is unknown, return the neutral 1."""
     return 1.0 if own is None or others is None else (own + floor) / (others + floor)
 
 
@@ -297,9 +326,11 @@ class DecisionTree(Struct, frozen=True, omit_defaults=True, forbid_unknown_field
     cause: Cause | None = None
 
     def decide(self, signals: Signals) -> Cause | None:
+        """Return the cause of slowness that the signals point to, or None if they look healthy."""
         return self._path(signals)[-1].cause
 
     def explain(self, signals: Signals) -> list[str]:
+        """Describe each comparison that leads to the decision, in order."""
         return [
             f"{SIGNALS[step.signal]}: {signals[step.signal]:.3g}, "
             f"{'above' if signals[step.signal] > step.limit else 'not above'} {step.limit:.3g}"
@@ -307,6 +338,7 @@ class DecisionTree(Struct, frozen=True, omit_defaults=True, forbid_unknown_field
         ]
 
     def _path(self, signals: Signals) -> list["DecisionTree"]:
+        """Return the branches that the signals lead through, from the root, followed by the leaf."""
         path = [self]
         step = self
         while step.above is not None and step.below is not None:

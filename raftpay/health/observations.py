@@ -1,4 +1,10 @@
-"""The input of every health rule: what has been observed of each node, and a view of the cluster at one moment."""
+"""The input of every health rule: what has been observed of each node, and a view of the cluster at one moment.
+
+An `ObservedNode` holds two kinds of data. Its *status* is the node's answer to the latest status request, and so
+describes only the present. Its *samples* are the measurements that the node takes every second and keeps for 15 minutes
+(raftpay/indicators.py). A `ClusterMoment` looks at all nodes as of one time, so that the same rules can diagnose the
+present and the past.
+"""
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
@@ -24,6 +30,7 @@ class ObservedNode:
     zone: str = ""
     is_voter: bool = True
     is_spare: bool = False
+    # The node's answer to the last status request, or None if it gave no status.
     status: NodeStatus | None = None
     # If the node answered with an error instead of its status, this is the error's text.
     refusal: str = ""
@@ -41,20 +48,25 @@ class ObservedNode:
     def with_status(
         self, status: NodeStatus | None, refusal: str, now_s: float, dns_problem: str = ""
     ) -> "ObservedNode":
+        """Return a copy with the result of a status request at `now_s`. `status` is None if the request failed."""
         since_s = (self.silent_since_s or now_s) if status is None else None
         return replace(self, status=status, refusal=refusal, silent_since_s=since_s, dns_problem=dns_problem)
 
     def after_s(self, status: NodeStatus) -> float:
         """Return the time of the newest sample already fetched, or 0 to fetch all samples again.
 
-        All are fetched after the node restarts, because a restart can shift the times of its stored samples.
+        `status` is the node's new status. If it shows that the node has restarted, all samples are fetched again,
+        because a restart can shift the times of the stored samples.
         """
-        known = self.status
-        is_same = known is not None and known.pid == status.pid and known.uptime_s <= status.uptime_s
-        return self.samples[-1].time_s if is_same and self.samples else 0.0
+        previous = self.status
+        is_same_process = previous is not None and previous.pid == status.pid and previous.uptime_s <= status.uptime_s
+        return self.samples[-1].time_s if is_same_process and self.samples else 0.0
 
     def with_samples(self, new: Samples, now_s: float, *, is_all: bool = True) -> "ObservedNode":
-        """Return a copy with the `new` samples, received at `now_s`. With `is_all` they replace the old samples."""
+        """Return a copy with the `new` samples, received at `now_s`.
+
+        With `is_all` they replace the old samples, and otherwise they are appended.
+        """
         samples = new.samples if is_all else [*self.samples, *new.samples][-SAMPLES_MAX:]
         return replace(self, samples=samples, shift_s=now_s - new.now_s, machine=new.machine)
 
@@ -80,12 +92,15 @@ class ClusterMoment:
     is_present: bool = False
 
     def recent(self, node: ObservedNode, seconds: float) -> Sequence[Sample]:
+        """Return the node's samples of the last `seconds` before this moment."""
         return node.between(self.time_s - seconds, self.time_s)
 
     def past(self, node: ObservedNode, before_s: float | None = None) -> Sequence[Sample]:
+        """Return all of the node's samples up to `before_s`, or by default up to this moment."""
         return node.between(0, self.time_s if before_s is None else before_s)
 
     def latest(self, node: ObservedNode) -> Sample | None:
+        """Return the node's newest sample as of this moment, or None if it has none from the last FRESH_S seconds."""
         recent = self.recent(node, FRESH_S)
         return recent[-1] if recent else None
 
@@ -97,6 +112,7 @@ class ClusterMoment:
         return [status for node in self.nodes if (status := self.status(node)) is not None]
 
     def is_up(self, node: ObservedNode) -> bool:
+        """Return whether the node gave its status or, for a past moment, whether it was taking samples."""
         return node.status is not None if self.is_present else self.latest(node) is not None
 
     def others(self, node: ObservedNode) -> list[ObservedNode]:
@@ -105,16 +121,19 @@ class ClusterMoment:
     @property
     def leader(self) -> ObservedNode | None:
         """Return the leader of the highest term, or None. A leader that is cut off from the majority does not count."""
-        terms = {}
-        for number, node in enumerate(self.nodes):
+        position_by_term = {}
+        for position, node in enumerate(self.nodes):
             if (status := self.status(node)) is not None and status.leads:
-                terms[status.term] = number
+                position_by_term[status.term] = position
             elif not self.is_present and (sample := self.latest(node)) is not None and sample.is_leader:
-                terms[sample.term] = number
-        return self.nodes[terms[max(terms)]] if terms else None
+                position_by_term[sample.term] = position
+        return self.nodes[position_by_term[max(position_by_term)]] if position_by_term else None
 
     def since(self, node: ObservedNode, holds: Callable[[Sample], object]) -> float | None:
-        """Return the time since which `holds(sample)` has been continuously true, or None if it is false now."""
+        """Return the time since which `holds(sample)` has been true for all of the node's samples.
+
+        Return None if it is false for the last sample before this moment, or if there is no sample.
+        """
         since_s = None
         for sample in reversed(self.past(node)):
             if not holds(sample):

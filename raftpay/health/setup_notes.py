@@ -1,4 +1,9 @@
-"""Notes on a cluster's set-up and state. They are no findings: they may be intended, so no exit code changes."""
+"""Notes on a cluster's set-up and state, such as voters that share a zone, or a node that is catching up.
+
+`raftpay doctor`, `raftpay status` and some other commands show them. What a note describes may be intended, so unlike a
+finding it never changes an exit code. Each `…_notes` function returns a list of texts, which is empty if there is
+nothing to say. `statuses` are those of the nodes that answer.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 
@@ -10,7 +15,10 @@ def catch_up_notes(statuses: Sequence[NodeStatus]) -> list[str]:
 
 
 def journal_notes(statuses: Sequence[NodeStatus]) -> list[str]:
-    """Explain why a node shows too few transfers. After a start, only a leader can tell it what is committed."""
+    """Explain why a node without a leader shows too few transfers.
+
+    After a start, a node applies the rest of its journal only once a leader has told it which entries are committed.
+    """
     return [
         f"{status.name} has yet to apply its journal, which goes up to entry {status.last_index:,}, and waits for a "
         f"leader to confirm it. Until then its counts and balances are those of entry {status.applied_index:,}."
@@ -27,21 +35,23 @@ def margin_notes(voters: Collection[str], statuses: Sequence[NodeStatus]) -> lis
     """Return a note if the loss of one voter would stop payments. A lone node is reported elsewhere."""
     if not any(status.leads for status in statuses):
         return []
-    able = [status for status in statuses if status.name in voters and _counts_for_majority(status)]
+    counting = [status for status in statuses if status.name in voters and _counts_for_majority(status)]
     majority = len(voters) // 2 + 1
-    possible_leaders = [status.name for status in able if not _waits_for_history(status)]
-    if len(able) > majority and len(possible_leaders) == 1:
+    possible_leaders = [status.name for status in counting if not _waits_for_history(status)]
+    # There are voters to spare, but all except one wait for history before they can apply the next entry.
+    if len(counting) > majority and len(possible_leaders) == 1:
         return [
             f"One more failure stops payments, if it hits the only voter that waits for no history: "
             f"{possible_leaders[0]}. Do not stop it until another node is ready."
         ]
     is_lone_node = len(voters) == len(statuses) == 1
-    if len(able) != majority or is_lone_node:
+    # Otherwise, warn only if exactly a majority counts, so that every one of those nodes is needed.
+    if len(counting) != majority or is_lone_node:
         return []
-    names = ", ".join(status.name for status in able)
-    # A voter that is down or behind, or a learner, may soon count for the majority.
+    names = ", ".join(status.name for status in counting)
+    # Advise adding a node only if no other may soon count: a voter that is down or behind, or a learner.
     answering_count = sum(not status.is_spare for status in statuses)
-    has_others = len(able) < max(len(voters), answering_count)
+    has_others = len(counting) < max(len(voters), answering_count)
     advice = "Stop none until another node is ready" if has_others else "Add a node with `raftpay member add`"
     return [f"One more failure stops payments, which need every one of these nodes: {names}. {advice}."]
 
@@ -56,15 +66,19 @@ def _counts_for_majority(status: NodeStatus) -> bool:
         return False
     if (report := status.catch_up) is None:
         return True
-    # Under load some entries are always on their way. Allow for a second's worth, but at most a tenth of the backlog.
+    # The backlog, `left_entries`, has the entries that the leader has committed and this node has not applied. Subtract
+    # those that the node has already stored, which reach up to its own commit index.
     unstored = report.left_entries - (status.commit_index - status.applied_index)
+    # A node that fetches or loads a snapshot (the other steps) does not count. Under load some entries are always on
+    # their way, so allow for a second's worth of them, but at most a tenth of the backlog.
     return report.step in ("log", "history") and unstored <= report.left_entries / max(10, report.elapsed_s)
 
 
 def zone_notes(voters: Mapping[str, str], down: Collection[str] = ()) -> list[str]:
     """Return a note for each zone whose loss would leave no majority. `voters` maps each voter to its zone, or to "".
 
-    The nodes that are `down` count as lost already, unless that has stopped the cluster, which is a finding.
+    A zone also gets a note if its loss would leave no majority while the nodes in `down` are down. That note is left
+    out if those nodes alone have stopped the cluster, because a finding reports that.
     """
     majority = len(voters) // 2 + 1
     absent = sorted(name for name in voters if name in down)
