@@ -30,6 +30,8 @@ Action = Literal[
 
 
 class ControlRequest(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    # "list" returns the nodes' states, "ready" waits until the cluster serves, and "down" stops the whole cluster. The
+    # other actions are the subcommands of `raftpay local` with the same names.
     action: Action
     # A node's name, "leader", or "zone:" and a zone. It is empty for the actions list, ready, heal and down.
     node: str = ""
@@ -51,6 +53,7 @@ class NodeProcess(Struct, frozen=True):
     state: str
     # The process id, or None if the node is not running.
     pid: int | None
+    # The node's client address, and the path of its log file.
     client: str
     log: str
     sickness: Sickness = HEALTHY
@@ -61,7 +64,7 @@ class NodeProcess(Struct, frozen=True):
 class ControlReply(Struct, frozen=True):
     # The reason why the request was not carried out, or None.
     error: str | None = None
-    # True if the request itself was invalid.
+    # True if the request itself was invalid. `send` then raises ConfigError instead of LocalClusterError.
     is_misuse: bool = False
     # The name of the node that the request affected, or of the first one if there were several.
     node: str = ""

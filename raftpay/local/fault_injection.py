@@ -1,5 +1,8 @@
 """Slows a node or cuts its links, from inside its process. Only nodes started by a `LocalCluster` load this.
 
+The instructions are `Symptoms` (sickness.py). The disk is slowed by patching fsync, the CPU by a thread that keeps
+blocking the whole process, and a link by wrapping its connection. These rules keep that safe and realistic:
+
 1. Instructions arrive on stdin, a pipe that only the cluster's owner holds. No port, file or signal injects a fault.
 2. When that pipe closes, all faults are removed, so a node cannot stay slow after its owner dies.
 3. A healthy node runs none of this code: the delays are installed on request, and removed afterwards.
@@ -29,14 +32,14 @@ QUOTA_PERIOD_S: Final = 0.1
 # A lost packet stalls a connection for this long, which is TCP's shortest retransmission timeout on Linux.
 RETRANSMIT_S: Final = 0.2
 # Connections are polled at this interval, so that a new connection to a peer is slowed too.
-_LOOK_S: Final = 0.02
+_POLL_S: Final = 0.02
 _STDIN: Final = 0
 # The module and the names of the fsync functions that are patched to slow the disk. macOS syncs through fcntl, which
 # has many other uses, so there raftpay's own wrappers are patched instead.
-_SYNCING, _SYNC_NAMES = (
+_SYNC_MODULE, _SYNC_NAMES = (
     (os, ("fsync", "fdatasync")) if hasattr(os, "fdatasync") else (syscalls, ("sync_file", "sync_folder"))
 )
-_SYNCS: Final = {name: getattr(_SYNCING, name) for name in _SYNC_NAMES}
+_ORIGINAL_SYNCS: Final = {name: getattr(_SYNC_MODULE, name) for name in _SYNC_NAMES}
 
 
 def listen_for_faults(node: Node) -> None:
@@ -53,14 +56,16 @@ class _FaultInjector:
         self._transport = transport
         self._loop = asyncio.get_running_loop()
         self._symptoms = Symptoms()
-        self._unread = b""
+        self._partial_line = b""
         # Setting this event ends the thread that throttles the process's CPU.
         self._stop_throttle = threading.Event()
-        self._next_look: asyncio.TimerHandle | None = None
+        # The timer for the next call of `_update_links`, or None while no link is slow.
+        self._next_update: asyncio.TimerHandle | None = None
 
     def read(self) -> None:
+        """Read from stdin, and apply the last complete line. At the end of the input, remove all faults."""
         received = os.read(_STDIN, 64 * 1024)
-        *lines, self._unread = (self._unread + received).split(b"\n")
+        *lines, self._partial_line = (self._partial_line + received).split(b"\n")
         if not received:
             self._loop.remove_reader(_STDIN)
             self._apply(Symptoms())
@@ -71,31 +76,32 @@ class _FaultInjector:
         before = self._symptoms
         self._symptoms = symptoms
         self._transport.cut(to=symptoms.cut_to, senders=symptoms.cut_from)
-        for name, sync in _SYNCS.items():
-            setattr(_SYNCING, name, _slowed(sync, symptoms.disk_s) if symptoms.disk_s else sync)
+        for name, sync in _ORIGINAL_SYNCS.items():
+            setattr(_SYNC_MODULE, name, _slowed(sync, symptoms.disk_s) if symptoms.disk_s else sync)
         if symptoms.cpu_share != before.cpu_share:
             self._stop_throttle.set()
             self._stop_throttle = threading.Event()
             if symptoms.cpu_share < 1:
                 threading.Thread(target=_throttle, args=(symptoms.cpu_share, self._stop_throttle), daemon=True).start()
-        if self._next_look is None:
-            self._look_at_links()
+        if self._next_update is None:
+            self._update_links()
 
-    def _look_at_links(self) -> None:
+    def _update_links(self) -> None:
         """Wrap each connection that should be slow in a `_SlowTransport`, and unwrap those that are healthy again."""
-        is_any_sick = bool(self._symptoms.links)
+        must_keep_polling = bool(self._symptoms.links)
         for peer, connection in self._transport.outgoing().items():
             link = self._symptoms.links.get(peer)
-            line = connection.transport
-            if isinstance(line, _SlowTransport):
-                line.link = link or Link()
-                if link is None and not line.under_way:
-                    connection.transport = line.below
+            transport = connection.transport
+            if isinstance(transport, _SlowTransport):
+                transport.link = link or Link()
+                # Unwrap only after the delayed writes have gone out, or later writes would overtake them.
+                if link is None and not transport.under_way:
+                    connection.transport = transport.below
                 else:
-                    is_any_sick = True
-            elif link is not None and line is not None:
-                connection.transport = cast(asyncio.Transport, _SlowTransport(line, link))
-        self._next_look = self._loop.call_later(_LOOK_S, self._look_at_links) if is_any_sick else None
+                    must_keep_polling = True
+            elif link is not None and transport is not None:
+                connection.transport = cast(asyncio.Transport, _SlowTransport(transport, link))
+        self._next_update = self._loop.call_later(_POLL_S, self._update_links) if must_keep_polling else None
 
 
 def _slowed(sync: Callable[[int], None], delay_s: float) -> Callable[[int], None]:
@@ -118,6 +124,7 @@ class _SlowTransport:
     """Wraps a connection's transport, and forwards each write after a delay, in the original order."""
 
     def __init__(self, below: asyncio.Transport, link: Link) -> None:
+        # The real transport, which also gets every call other than `write`.
         self.below = below
         self.link = link
         # The writes that have not been forwarded yet, each with the time at which it is due.
@@ -134,15 +141,16 @@ class _SlowTransport:
         if now_s >= self._stalled_until_s and random.random() < self.link.loss:
             self._stalled_until_s = now_s + RETRANSMIT_S
         self.under_way.append((max(now_s, self._stalled_until_s) + self.link.delay_s, data))
+        # If earlier writes are waiting, a timer is already set and will forward this write too.
         if len(self.under_way) == 1:
-            self._pass_on()
+            self._forward_due_writes()
 
-    def _pass_on(self) -> None:
+    def _forward_due_writes(self) -> None:
         while self.under_way and not self.below.is_closing():
             due_s, data = self.under_way[0]
             if (early_s := due_s - time.monotonic()) > 0:
                 # Wait at least a millisecond: uvloop rounds a shorter delay to zero and would spin.
-                self._loop.call_later(max(early_s, 0.001), self._pass_on)
+                self._loop.call_later(max(early_s, 0.001), self._forward_due_writes)
                 return
             self.below.write(data)
             self.under_way.popleft()

@@ -19,7 +19,10 @@ _GRACE_S: Final = 0.2
 
 
 class LocalGateway:
-    """Serves HTTP for a local cluster. If `port` is None, it uses the port of the last start, or else a free port."""
+    """Serves HTTP for a local cluster. If `port` is None, it uses the port of the last start, or else a free port.
+
+    `lineage` is the gateway's `--lineage` option: after a loss, it names the lineage in which writes are allowed.
+    """
 
     def __init__(self, cluster: LocalCluster, *, port: int | None, lineage: int) -> None:
         self._cluster = cluster
@@ -44,10 +47,12 @@ class LocalGateway:
             await self._task
 
     def _listen(self, options: GatewayOptions) -> socket.socket:
+        """Bind the given port. If none was given, try the port of the last start, and then a free port."""
         if self._port is None:
+            # The last port may be taken by now, or the recorded URL may be missing or malformed.
             with contextlib.suppress(ConfigError, ValueError, OverflowError):
-                last = int(self._cluster.gateway_url.rpartition(":")[2])
-                return server.listen(LOOPBACK, last, options, has_https=False)
+                last_port = int(self._cluster.gateway_url.rpartition(":")[2])
+                return server.listen(LOOPBACK, last_port, options, has_https=False)
         return server.listen(LOOPBACK, self._port or free_ports(1)[0], options, has_https=False)
 
     async def _serve(self, gateway: Gateway, listener: socket.socket) -> None:

@@ -32,13 +32,15 @@ class ProcessHandle:
 
     name: str
     log: Path
+    # The node's latest process, which may have ended. It is None until the node is first started.
     process: subprocess.Popen[bytes] | None = None
     state: NodeState = NodeState.STOPPED
     # The offset in the log file at which the output of the current process begins.
     log_start: int = 0
-    # The read end of a pipe. The node closes the other end once it has arranged to die with its parent (parent.py).
+    # The read end of a pipe, or None once it is closed. The node closes the other end when it has arranged to die with
+    # its parent (parent.py), so this end then becomes readable.
     guard: int | None = None
-    # The injected slowness, which lasts until `cure`, even across restarts of the process.
+    # The injected slowness, which lasts until `LocalCluster.cure`, even across restarts of the process.
     sickness: Sickness = HEALTHY
     lock: threading.RLock = field(default_factory=threading.RLock)
 
@@ -50,6 +52,7 @@ class ProcessHandle:
                 self.state = NodeState.DIED
 
     def log_tail(self, lines: int) -> list[str]:
+        """Return the last lines that the latest process has written to the log."""
         with contextlib.suppress(FileNotFoundError), self.log.open("rb") as log:
             size = log.seek(0, os.SEEK_END)
             log.seek(max(self.log_start, size - _LOG_TAIL_BYTES))
@@ -57,6 +60,7 @@ class ProcessHandle:
         return []
 
     def ended(self) -> str:
+        """Describe how the process ended, such as "exit code 3" or "signal SIGSEGV"."""
         if self.process is None or self.process.returncode is None:
             return "has not ended"
         if self.process.returncode < 0:
@@ -64,6 +68,7 @@ class ProcessHandle:
         return f"exit code {self.process.returncode}"
 
     def send_signal(self, number: signal.Signals, state: NodeState) -> None:
+        """Send a signal to the process, and record the `state` in which that leaves the node."""
         with self.lock:
             assert self.process is not None
             self.process.send_signal(number)
@@ -92,7 +97,8 @@ class ProcessHandle:
             self.state = NodeState.KILLED
             self.process.kill()
             self.process.wait()
-        # An unexpected exit code means the node died. SIGTERM is fine: a new node has no signal handler yet.
+        # An unexpected exit code means that the node died. Being ended by SIGTERM itself counts as a clean stop,
+        # because a node that has only just started has no signal handler yet.
         if self.state is NodeState.STOPPED and self.process.returncode not in (0, -signal.SIGTERM):
             self.state = NodeState.DIED
         return self.state is not NodeState.KILLED

@@ -14,8 +14,9 @@ from typing import Final
 
 from raftpay.errors import LocalClusterError
 
+# The number of this prctl operation, from <linux/prctl.h>.
 _PR_SET_PDEATHSIG: Final = 1
-_LOOK_S: Final = 0.1
+_POLL_S: Final = 0.1
 
 
 def die_with_parent(parent_pid: int, guarded: int) -> None:
@@ -36,5 +37,5 @@ def die_with_parent(parent_pid: int, guarded: int) -> None:
 
 def _watch(parent_pid: int) -> None:
     while os.getppid() == parent_pid:
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_S)
     os.kill(os.getpid(), signal.SIGKILL)

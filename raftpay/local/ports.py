@@ -17,9 +17,12 @@ from raftpay.errors import ConfigError
 from raftpay.wire.sockets import try_reserve_port
 
 _EPHEMERAL_RANGE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
-_LOWEST: Final = 10_000
+_PORT_MIN: Final = 10_000
+# Ports are taken from below the ephemeral range only if there are at least this many there.
 _RANGE_MIN: Final = 2_000
+# Otherwise the kernel is asked for a port, at most this many times.
 _TRIES: Final = 2_000
+# The ports are divided into this many interleaved shares, and each process uses one share.
 _SHARES: Final = 16
 LOOPBACK: Final = "127.0.0.1"
 # The ports that were returned recently. They are tried last, because a port also looks free while its node is down.
@@ -28,25 +31,28 @@ _recent: Final[deque[int]] = deque(maxlen=256)
 
 def free_ports(count: int) -> list[int]:
     """Return `count` different loopback ports that are free now, in ascending order."""
-    below = _ephemeral_low()
+    ephemeral_start = _ephemeral_low()
     # If the ephemeral range covers nearly all ports, bind to port 0 and let the kernel choose.
     candidates = iter([0] * _TRIES)
-    if below - _LOWEST >= _RANGE_MIN:
+    if ephemeral_start - _PORT_MIN >= _RANGE_MIN:
         # Each process uses only every 16th port, offset by its pid, so that parallel runs rarely pick the same one.
-        own_share = range(_LOWEST + os.getpid() % _SHARES, below, _SHARES)
-        candidates = iter(sorted(random.SystemRandom().sample(own_share, len(own_share)), key={*_recent}.__contains__))
+        own_share = range(_PORT_MIN + os.getpid() % _SHARES, ephemeral_start, _SHARES)
+        shuffled = random.SystemRandom().sample(own_share, len(own_share))
+        recent = set(_recent)
+        # False sorts before True, so the recently returned ports come last.
+        candidates = iter(sorted(shuffled, key=lambda port: port in recent))
     with ExitStack() as held:
         # Every port stays bound until the last is found, so that no port is returned twice.
-        found: list[int] = []
+        ports: list[int] = []
         for candidate in candidates:
             bound = try_reserve_port(LOOPBACK, candidate)
             if bound is not None:
                 held.enter_context(bound)
-                found.append(bound.getsockname()[1])
-            if len(found) == count:
-                _recent.extend(found)
-                return sorted(found)
-    raise ConfigError(f"found only {len(found)} free ports of {count} on {LOOPBACK}")
+                ports.append(bound.getsockname()[1])
+            if len(ports) == count:
+                _recent.extend(ports)
+                return sorted(ports)
+    raise ConfigError(f"found only {len(ports)} free ports of {count} on {LOOPBACK}")
 
 
 def fixed_ports(base_port: int, nodes: int) -> list[tuple[int, int]]:
@@ -73,6 +79,7 @@ def free_pairs(nodes: int) -> list[tuple[int, int]]:
 
 
 def _ephemeral_low() -> int:
+    """Return the lowest port of the kernel's ephemeral range."""
     try:
         return int(_EPHEMERAL_RANGE.read_text().split()[0])
     except (OSError, ValueError, IndexError):

@@ -17,6 +17,7 @@ from raftpay.relay.relay import Relay
 from raftpay.relay.webhook import check_url
 from raftpay.storage.ownership import open_or_create
 
+# The name of the relay's only endpoint.
 _ENDPOINT_NAME: Final = "up"
 # How long a cancelled relay may take to finish its last requests, before it is cancelled again.
 _STOP_S: Final = 1.0
@@ -34,7 +35,8 @@ def webhook_secret(directory: Path) -> str:
 class LocalRelay:
     """Sends a local cluster's events to `url`, or nowhere if that is None. Raises ConfigError for an unusable URL.
 
-    The relay begins with the ledger's first event, and after a restart it continues where it left off.
+    The relay begins with the ledger's first event, and after a restart it continues where it left off. If it fails, it
+    passes a message for the user to `say`.
     """
 
     def __init__(self, cluster: LocalCluster, url: str | None, *, say: Callable[[str], None]) -> None:
@@ -48,8 +50,9 @@ class LocalRelay:
     def start(self) -> None:
         """Start sending. Call this once the cluster is ready."""
         if self._url is not None:
-            webhook_secret(self._cluster.directory)
+            webhook_secret(self._cluster.directory)  # This creates the secret's file, which the relay reads.
             # Allow plain HTTP to any host, because a developer's receiver may run in a container, and not on loopback.
+            # `internal=False` leaves out raftpay's own events, such as audit events.
             webhook = Webhook(url=self._url, after="start", secret_file=SECRET_NAME, internal=False, allow_http=True)
             self._task = asyncio.create_task(self._run(Endpoints(webhook={_ENDPOINT_NAME: webhook})))
 

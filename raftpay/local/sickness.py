@@ -1,5 +1,9 @@
 """Describes the faults that `raftpay local` can inject into a node: a slow disk, CPU or network, and cut links.
 
+A `Sickness` is the slowness that a tester has asked for on one node. `Symptoms` are the faults that one process must
+inject as a result of all nodes' sicknesses and all cuts. For example, if n1 has `Sickness(link_ms=25)`, then n1 delays
+its messages to every peer by 25 ms, and every peer delays its messages to n1.
+
 `LocalCluster` keeps a `Sickness` for each node. After every change it sends each process its `Symptoms`, as one JSON
 line on stdin, and fault_injection.py applies them inside the process.
 """
@@ -64,6 +68,7 @@ class Link(Struct, frozen=True):
 class Symptoms(Struct, frozen=True):
     """Tells one node process which faults to inject from now on."""
 
+    # The delay added to each fsync.
     disk_s: float = 0
     # The fraction of the time, from 0 to 1, in which the process may run.
     cpu_share: float = 1
@@ -75,7 +80,10 @@ class Symptoms(Struct, frozen=True):
 
 
 def cut_links(names: Sequence[str], others: Sequence[str], one_way: str | None) -> set[tuple[str, str]]:
-    """Return the sender and receiver of each link that a cut between two groups blocks. Raises ConfigError."""
+    """Return the sender and receiver of each link that a cut between two groups blocks. Raises ConfigError.
+
+    `one_way` is "in" to block only the messages to `names`, "out" for only those from `names`, or None for both.
+    """
     if not names or not others:
         raise ConfigError("a cut needs at least one node on each side: name some of the nodes, but not all")
     if one_way not in (None, "in", "out"):
@@ -106,15 +114,17 @@ def symptoms_of(name: str, sicknesses: Mapping[str, Sickness], cuts: Collection[
     cut_to = {receiver for sender, receiver in cuts if sender == name}
     cut_from = {sender for sender, receiver in cuts if receiver == name}
     for peer in sicknesses.keys() - {name}:
+        # Either end of the link may be sick. Keep each end's sickness if it applies to the opposite end, and add them
+        # up.
         pairs = ((sicknesses[name], peer), (sicknesses[peer], name))
-        ends = [sickness for sickness, other in pairs if _affects_link_to(sickness, other)]
-        delay_s = sum(end.link_ms for end in ends) / 1000
-        loss = min(1, sum(end.loss_percent for end in ends) / 100)
+        end_sicknesses = [sickness for sickness, other in pairs if _affects_link_to(sickness, other)]
+        delay_s = sum(end.link_ms for end in end_sicknesses) / 1000
+        loss = min(1, sum(end.loss_percent for end in end_sicknesses) / 100)
         link = Link(delay_s, loss)
-        if any(end.loss_percent == 100 for end in ends):
+        if any(end.loss_percent == 100 for end in end_sicknesses):
             cut_to.add(peer)
             cut_from.add(peer)
-        elif link != Link():
+        elif link != Link():  # The default `Link` is healthy.
             links[peer] = link
     own = sicknesses[name]
     return Symptoms(own.disk_ms / 1000, own.cpu_percent / 100, links, frozenset(cut_to), frozenset(cut_from))

@@ -21,13 +21,17 @@ from raftpay.local.files import create_owned
 ACTIONS_NAME: Final = "actions.jsonl"
 # One read takes at most this much from the end of each file, which is several thousand lines.
 READ_BYTES_MAX: Final = 1024 * 1024
+# The `kind` of an event that records what a tester did.
 ACTION: Final = "action"
 # Events in the same millisecond are sorted by kind in this order, which puts causes before their effects.
-_CAUSES: Final = (ACTION, "pre_vote", "campaign", "steps_down", "vote", "elected")
+_KIND_ORDER: Final = (ACTION, "pre_vote", "campaign", "steps_down", "vote", "elected")
+# A Raft event in a text log. The groups are its time, text and kind, and then the four numbers of a `ClusterEvent`.
 _EVENT_LINE: Final = re.compile(
     r"(\S+) \w+ raft (.*) event=(\w+) term=(\d+) last_index=(\d+) last_term=(\d+) commit_index=(\d+)"
 )
+# An error in a text log. The groups are its time, and its text without the traceback.
 _ERROR_LINE: Final = re.compile(r"(\S+) (?:ERROR|CRITICAL) \S+ (.*?)(?: traceback=.*)?")
+# The time at the start of a line: in a text log, in a JSON log, or in the "--- " line that marks a node's start.
 _TIME: Final = re.compile(r'(?:\{"time": "|--- )?(\d{4}-\d\d-\d\d[T ][\d:.]+Z)')
 
 
@@ -67,7 +71,7 @@ def event_cells(event: ClusterEvent) -> tuple[str, str, str, str, str]:
 
 def event_order(event: ClusterEvent) -> tuple[float, int]:
     """Return the key that sorts events by time, with a cause ahead of its effect in the same millisecond."""
-    return event.time_s, _CAUSES.index(event.kind) if event.kind in _CAUSES else len(_CAUSES)
+    return event.time_s, _KIND_ORDER.index(event.kind) if event.kind in _KIND_ORDER else len(_KIND_ORDER)
 
 
 def log_path(directory: Path, name: str) -> Path:
@@ -117,10 +121,14 @@ class TimelineReader:
                 events.append(msgspec.json.decode(line, type=ClusterEvent))
         for name, path in self._logs.items():
             lines = self._new_lines(path)
-            events += _raw_events(name, lines) if self._is_raw else filter(None, (_parse(name, one) for one in lines))
+            if self._is_raw:
+                events += _raw_events(name, lines)
+            else:
+                events += filter(None, (_parse(name, line) for line in lines))
         return sorted(events, key=event_order)
 
     def _new_lines(self, path: Path) -> list[str]:
+        """Return the complete lines that are new since the last call, reading at most the last READ_BYTES_MAX bytes."""
         try:
             with path.open("rb") as file:
                 size = file.seek(0, os.SEEK_END)
@@ -133,7 +141,9 @@ class TimelineReader:
             return []
         self._offsets[path] = size - len(unfinished)
         # If we skipped ahead to the last READ_BYTES_MAX bytes, the first line is incomplete, so drop it.
-        return [line.decode(errors="replace") for line in lines[start > offset :]]
+        if start > offset:
+            lines = lines[1:]
+        return [line.decode(errors="replace") for line in lines]
 
 
 def _seconds(text: str) -> float:
@@ -144,16 +154,16 @@ def _parse(name: str, line: str) -> ClusterEvent | None:
     """Return the Raft event or error in a line of a node's log, or None for any other line."""
     with contextlib.suppress(ValueError, msgspec.DecodeError):
         if line.startswith("{"):
-            one = msgspec.json.decode(line, type=_JsonLine)
-            if one.event and one.last_term is not None:
-                place = one.term, one.last_index, one.last_term, one.commit_index
-                return ClusterEvent(_seconds(one.time), name, one.event, one.message, *place)
-            if one.level in ("ERROR", "CRITICAL"):
-                return ClusterEvent(_seconds(one.time), name, "error", one.message)
-        elif found := _EVENT_LINE.fullmatch(line):
-            return ClusterEvent(_seconds(found[1]), name, found[3], found[2], *map(int, found.groups()[3:]))
-        elif found := _ERROR_LINE.fullmatch(line):
-            return ClusterEvent(_seconds(found[1]), name, "error", found[2])
+            record = msgspec.json.decode(line, type=_JsonLine)
+            if record.event and record.last_term is not None:
+                log_position = record.term, record.last_index, record.last_term, record.commit_index
+                return ClusterEvent(_seconds(record.time), name, record.event, record.message, *log_position)
+            if record.level in ("ERROR", "CRITICAL"):
+                return ClusterEvent(_seconds(record.time), name, "error", record.message)
+        elif match := _EVENT_LINE.fullmatch(line):
+            return ClusterEvent(_seconds(match[1]), name, match[3], match[2], *map(int, match.groups()[3:]))
+        elif match := _ERROR_LINE.fullmatch(line):
+            return ClusterEvent(_seconds(match[1]), name, "error", match[2])
     return None
 
 
@@ -161,7 +171,7 @@ def _raw_events(name: str, lines: list[str]) -> Iterator[ClusterEvent]:
     """Yield an event for each log line. A line with no time, or an earlier time, gets that of the line before it."""
     time_s = 0.0
     for line in lines:
-        if found := _TIME.match(line):
+        if match := _TIME.match(line):
             with contextlib.suppress(ValueError):
-                time_s = max(time_s, _seconds(found[1]))
+                time_s = max(time_s, _seconds(match[1]))
         yield ClusterEvent(time_s, name, "line", line)
