@@ -45,6 +45,7 @@ __all__ = [
     "to_json", "to_jsonable", "to_minor", "to_nanoseconds",
 ]
 
+# The module from which each public name is imported. A name that is not listed here comes from raftpay.ledger.
 _MODULES: Final = {
     "raftpay.client": {
         "AsyncClient", "CallOptions", "Client", "NodeStatus", "Outcome", "Outcomes", "ReadOptions", "StateDigest",
@@ -62,6 +63,7 @@ _MODULES: Final = {
 }
 # fmt: on
 
+# Keep the import paths of earlier releases working.
 former_paths.install()
 
 
@@ -70,7 +72,7 @@ def __getattr__(name: str) -> object:
         raise AttributeError(f"module 'raftpay' has no attribute {name!r}")
     module = next((module for module, names in _MODULES.items() if name in names), "raftpay.ledger")
     value = getattr(import_module(module), name)
-    globals()[name] = value
+    globals()[name] = value  # Later uses then find the name without calling this function.
     return value
 
 

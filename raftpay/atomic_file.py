@@ -26,16 +26,23 @@ def replace_atomically(path: Path, *, mode: int = 0o666) -> Iterator[BinaryIO]:
 
 
 def rewrite(path: Path, data: bytes) -> None:
-    """Write a file atomically. It keeps its mode, its symlinks, and if allowed its owner. Raises OSError."""
+    """Write a file atomically. Raises OSError.
+
+    An existing file keeps its mode and, as far as this user may set them, its group and owner. If `path` is a symlink,
+    the link stays and its target is replaced.
+    """
     path = path.resolve()
     old = path.stat() if path.exists() else None
     try:
+        # The replacement of an existing file is private until it has been given that file's mode.
         with replace_atomically(path, mode=0o666 if old is None else 0o600) as file:
             if old is not None:
                 with suppress(OSError):  # Only root may give a file away, and some file systems have no owners.
                     os.fchmod(file.fileno(), old.st_mode & 0o777)
+                    # Set the group first, so that it is kept even if setting the owner fails. -1 changes nothing.
                     os.fchown(file.fileno(), -1, old.st_gid)
                     os.fchown(file.fileno(), old.st_uid, -1)
             file.write(data)
     except OSError as error:
+        # Name the real file in the error, not the temporary one.
         raise OSError(error.errno, error.strerror, str(path)) from error

@@ -2,6 +2,9 @@
 
 The type, range and default of every key are defined only here. docs/reference/cluster-file.md documents the keys,
 and a test checks that it agrees with this module. This module opens no socket and touches no data directory.
+
+The frozen dataclasses come first: one for each section, and `ClusterConfig` for the whole file. `load` and `parse` fill
+them, and `render_local` writes a new file. The `…_complaint` functions return what is wrong as text instead of raising.
 """
 
 import dataclasses
@@ -34,6 +37,7 @@ SMALL_REQUESTS_BYTES_MAX: Final = 64 * KIB
 
 _NAME: Final = re.compile(r"[a-z0-9-]{1,32}")
 _FILE: Final = re.compile(r"[^\0]+")
+# The pattern of a duration in days, as in `keep = "35d"`. Each `…_FORM` text describes a pattern in error messages.
 DAYS: Final = re.compile(r"[1-9][0-9]{0,4}d")
 DAYS_FORM: Final = "a number of days such as 35d"
 _NAME_FORM: Final = "1 to 32 of a-z, 0-9 and -"
@@ -237,7 +241,8 @@ class ClusterConfig:
     snapshot: SnapshotConfig = dataclasses.field(default_factory=SnapshotConfig)
     scrub: ScrubConfig = dataclasses.field(default_factory=ScrubConfig)
     history: HistoryConfig = dataclasses.field(default_factory=HistoryConfig)
-    # True if the file sets `connections_max`. If open files are scarce, the default leaves more of them to history.
+    # True if the file sets `connections_max`. If it does not, and the limit of open files is low, a node lowers the
+    # default further, to keep file descriptors for its history files.
     sets_connections_max: bool = dataclasses.field(default=False, compare=False)
 
     @property
@@ -270,7 +275,7 @@ class ClusterConfig:
         """Return the node with this name. Raises ConfigError, which lists the existing names, if there is none."""
         if name not in self.nodes:
             raise ConfigError(
-                f"{self.path}: there is no node {name!r}{_nearest(name, self.nodes)}; "
+                f"{self.path}: there is no node {name!r}{_did_you_mean(name, self.nodes)}; "
                 f"the nodes are {_listed(self.nodes)}"
             )
         return self.nodes[name]
@@ -319,7 +324,8 @@ def _parse_document(document: Mapping[str, Any], path: Path) -> ClusterConfig:  
     reader.check_keys("", document, _SECTIONS)
     cluster = reader.table("cluster", document)
     reader.check_keys("cluster", cluster, ("id", "leader_zone", "step_aside", "replace_after_s", "development"))
-    after = ClusterConfig.__dataclass_fields__["replace_after_s"]
+    # The dataclass field, which carries the default and the range of this setting.
+    replace_after = ClusterConfig.__dataclass_fields__["replace_after_s"]
     tls = _tls(reader, document) if "tls" in document else None
     is_development = _flag(reader, "cluster", "development", cluster)
     config = ClusterConfig(
@@ -327,8 +333,9 @@ def _parse_document(document: Mapping[str, Any], path: Path) -> ClusterConfig:  
         cluster_id=reader.text("cluster", "id", cluster, form=_NAME, expected=_NAME_FORM),
         nodes=_nodes(reader, reader.table("nodes", document), has_tls=tls is not None, may_be_one=is_development),
         leader_zone=_zone(reader, "cluster", "leader_zone", cluster),
+        # A flag is false by default, so supply this one's default of true.
         step_aside=_flag(reader, "cluster", "step_aside", {"step_aside": True} | cluster),
-        replace_after_s=reader.number("cluster", after, cluster.get(after.name, after.default)),
+        replace_after_s=reader.number("cluster", replace_after, cluster.get(replace_after.name, replace_after.default)),
         tls=tls,
         backup=_backup(reader, document) if "backup" in document else None,
         standby=_standby(reader, document) if "standby" in document else None,
@@ -417,9 +424,10 @@ class _Reader:
         for key in table:
             if key not in known:
                 kind = "key" if where else "section"
-                raise self.error(where, key, f"unknown {kind}{_nearest(key, known)}; known are {_listed(known)}")
+                raise self.error(where, key, f"unknown {kind}{_did_you_mean(key, known)}; known are {_listed(known)}")
 
     def table(self, name: str, parent: Mapping[str, object], *, where: str = "") -> dict[str, object]:
+        """Return the required table `name` from `parent`. `where` names the parent, and is "" for the whole file."""
         dotted = f"{where}.{name}" if where else name
         value = parent.get(name)
         if value is None:
@@ -429,6 +437,7 @@ class _Reader:
         return value
 
     def text(self, where: str, key: str, table: Mapping[str, object], *, form: re.Pattern[str], expected: str) -> str:
+        """Return a required string that matches the pattern `form`. `expected` describes that pattern in errors."""
         value = table.get(key)
         if value is None:
             raise self.error(where, key, f"is missing, expected {expected}")
@@ -443,8 +452,8 @@ class _Reader:
         self.check_keys(name, table, fields)
         return kind(**{key: self.number(name, fields[key], value) for key, value in table.items()})
 
-    # Return a numeric setting's value, after checking its type and range. It is an int or a float, hence Any.
     def number(self, where: str, field: "dataclasses.Field[Any]", value: object) -> Any:
+        """Check a value against the type and the range that `field` declares, and return it as an int or a float."""
         is_whole = isinstance(field.default, int)
         low = field.metadata["low"]
         high = field.metadata["high"]
@@ -469,10 +478,10 @@ def _tls(reader: _Reader, document: Mapping[str, object]) -> TlsConfig:
 
 def _backup(reader: _Reader, document: Mapping[str, object]) -> BackupConfig:
     table = reader.table("backup", document)
-    names = ("lease_s", "interval_s")
+    time_keys = ("lease_s", "interval_s")
     fields = BackupConfig.__dataclass_fields__
-    reader.check_keys("backup", table, ("target", "key", "keep", "synchronous", *names))
-    times = {name: reader.number("backup", fields[name], table[name]) for name in names if name in table}
+    reader.check_keys("backup", table, ("target", "key", "keep", "synchronous", *time_keys))
+    times = {name: reader.number("backup", fields[name], table[name]) for name in time_keys if name in table}
     keep = reader.text("backup", "keep", table, form=DAYS, expected=DAYS_FORM) if "keep" in table else None
     keep_days = None if keep is None else int(keep[:-1])
     synchronous = _flag(reader, "backup", "synchronous", table)
@@ -497,6 +506,10 @@ def _place(reader: _Reader, section: str, field: str, table: Mapping[str, object
 
 
 def _nodes(reader: _Reader, tables: Mapping[str, object], *, has_tls: bool, may_be_one: bool) -> dict[str, NodeConfig]:
+    """Read all [nodes.NAME] sections, and check that no two share an address or a data directory.
+
+    `has_tls` allows addresses other than loopback. `may_be_one` allows a cluster of one node, for development.
+    """
     _check_node_count(reader, tables, may_be_one=may_be_one)
     nodes: dict[str, NodeConfig] = {}
     # This maps each address and data directory to the key that has named it.
@@ -505,6 +518,7 @@ def _nodes(reader: _Reader, tables: Mapping[str, object], *, has_tls: bool, may_
         node = _node(reader, name, tables, has_tls=has_tls)
         where = f"nodes.{name}"
         for key, value in (("peer", node.peer), ("client", node.client), ("data", str(node.data))):
+            # Both spellings of the loopback address count as the same address.
             identity = value.replace("localhost:", "127.0.0.1:")
             if identity in taken:
                 raise reader.error(where, key, f"{value} is taken by {taken[identity]}, expected one of its own")
@@ -514,6 +528,10 @@ def _nodes(reader: _Reader, tables: Mapping[str, object], *, has_tls: bool, may_
 
 
 def _check_node_count(reader: _Reader, tables: Mapping[str, object], *, may_be_one: bool) -> None:
+    """Raise ConfigError unless there are 3 or 5 voters, and at most NODES_MAX nodes with the spares.
+
+    While a node joins, any number of voters from NODES_MIN to NODES_MAX is valid. With `may_be_one`, so is one node.
+    """
     # A value that is no table counts as a voter here. `_node` refuses it afterwards.
     sections = [table for table in tables.values() if isinstance(table, dict)]
     spares = [section for section in sections if section.get("spare")]
@@ -614,6 +632,7 @@ def _check_relations(reader: _Reader, config: ClusterConfig) -> None:
     limits = config.limits
     zones = {node.zone for node in config.nodes.values()}
     unplaced = [node for node in config.nodes.values() if not node.zone]
+    # Zones are optional, but if only spares lack a zone, that is an error.
     if unplaced and all(node.spare for node in unplaced):
         raise reader.error(f"nodes.{unplaced[0].name}", "zone", "is missing: all voters have one, so a spare needs one")
     if config.leader_zone not in zones | {""}:
@@ -637,14 +656,18 @@ def _check_relations(reader: _Reader, config: ClusterConfig) -> None:
             f"found {raft.heartbeat_s}, expected less than a third of election_timeout_min_s "
             f"({raft.election_timeout_min_s}): a lost heartbeat or two must not start an election",
         )
-    for key, found in (("queue_bytes_max", limits.queue_bytes_max), ("waiting_bytes_max", limits.waiting_bytes_max)):
-        if found < limits.message_bytes_max:
+    for key, limit_bytes in (
+        ("queue_bytes_max", limits.queue_bytes_max),
+        ("waiting_bytes_max", limits.waiting_bytes_max),
+    ):
+        if limit_bytes < limits.message_bytes_max:
             raise reader.error(
-                "limits", key, f"found {found}, expected at least message_bytes_max ({limits.message_bytes_max})"
+                "limits", key, f"found {limit_bytes}, expected at least message_bytes_max ({limits.message_bytes_max})"
             )
 
 
-def _nearest(key: str, known: Iterable[str]) -> str:
+def _did_you_mean(key: str, known: Iterable[str]) -> str:
+    """Return a clause such as ", did you mean 'peer'" for a misspelt key, or "" if no known key is similar."""
     matches = difflib.get_close_matches(key, list(known), n=1, cutoff=0.6)
     return f", did you mean {matches[0]!r}" if matches else ""
 

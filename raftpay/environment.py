@@ -6,9 +6,11 @@ from typing import Final
 
 from raftpay.errors import ConfigError
 
+# The directory in which `raftpay up` keeps a local cluster, unless it is given another.
 DATA_DEFAULT: Final = "raftpay-data"
 CONFIG_NAME: Final = "cluster.toml"
-# `raftpay up` writes this file beside the cluster file, so the file also shows that `up` has run that cluster.
+# `raftpay up` writes its gateway's URL into this file, beside the cluster file. So the file's presence also shows that
+# `raftpay up` has run that cluster.
 GATEWAY_URL_NAME: Final = "gateway.url"
 
 
@@ -19,7 +21,10 @@ def path_in_variable(name: str) -> Path | None:
 
 
 def default_config_path(advice: str) -> Path:
-    """Return the cluster file in or below the current directory. Raises ConfigError with `advice` if there is none."""
+    """Return ./cluster.toml, or else ./raftpay-data/cluster.toml.
+
+    Raises ConfigError if neither exists. Its message includes `advice`, which says how the caller can name a cluster.
+    """
     candidates = [Path(CONFIG_NAME), Path(DATA_DEFAULT, CONFIG_NAME)]
     try:
         for path in candidates:
@@ -35,7 +40,11 @@ def default_config_path(advice: str) -> Path:
 
 
 def check_default_certificate(default: Path | None) -> Path | None:
-    """Return `default`, the cluster file's certificate. Raises ConfigError if $RAFTPAY_CERTIFICATE is set but empty."""
+    """Return `default`, the certificate that the cluster file names, or None for a cluster without TLS.
+
+    Raises ConfigError if $RAFTPAY_CERTIFICATE is set but empty, rather than silently acting with the default
+    certificate's identity.
+    """
     if default is not None and os.environ.get("RAFTPAY_CERTIFICATE") == "":
         raise ConfigError(f"RAFTPAY_CERTIFICATE is empty. Set it, or unset it to act as {default.name}")
     return default

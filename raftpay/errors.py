@@ -9,8 +9,10 @@ RaftpayError
 │   ├── DataDirectoryError   the directory belongs to another node or cluster, or is in use
 │   ├── CorruptionError      the data read back differs from what was written
 │   │   ├── UnreadableError  the disk cannot read it
+│   │   ├── DamagedFileError  a named file is damaged or missing
 │   │   └── DivergedLedgerError  a node's ledger has diverged from the majority
 │   ├── FormatVersionError   written in a format version that this release does not know
+│   ├── HistoryMissingError  a read needs sealed history that the node has not fetched yet
 │   └── DiskFullError        no space; the write did not happen
 ├── WireError                bytes from the network that violate the protocol
 │   ├── FrameError           wrong length, crc or size of a frame
@@ -181,6 +183,7 @@ class EntryFailedError(EngineStoppedError):
         self.payload = payload
         self.cause = type(error).__name__
         trace = error.__traceback__
+        # Walk the traceback to its end, so that `cause` names the innermost frame.
         while trace is not None:
             code = trace.tb_frame.f_code
             line = trace.tb_lineno
@@ -276,6 +279,7 @@ class Rejected(ClientError):
 
     def __init__(self, *args: object, code: str = "", field: str = "") -> None:
         super().__init__(*args)
+        # Without a `code`, use that of the class. But a plain Rejected that names a field gets the code `field`.
         default_code = "field" if field and self.code == "state" else self.code
         self.code = code or default_code
         self.field = field
@@ -309,14 +313,17 @@ class CursorLost(Rejected):
 
 
 def detached(error: _Error) -> _Error:
-    """Return a copy of one of raftpay's errors that refers to no frame. Its causes lose their tracebacks.
+    """Return a copy of one of raftpay's errors without a traceback. The errors that caused it lose theirs too.
 
-    An error that is kept beyond its `except`, or raised from a variable, forms a reference cycle with the frames that
-    it has passed. Their data then waits for the garbage collector. So keep a detached copy, and raise another one.
-    Any other exception is a bug or an interruption, and is returned with its traceback.
+    An error that is kept beyond its `except` block, or raised from a variable, forms a reference cycle with the frames
+    in its traceback. The local variables of those frames then stay in memory until the garbage collector runs. To avoid
+    that, store `detached(error)`, and later `raise detached(stored)`, so that the stored copy never gets a traceback.
+
+    An exception that is no RaftpayError is a bug or an interruption, and is returned as it is, with its traceback.
     """
     if not isinstance(error, RaftpayError):
         return error
+    # Bypass `__init__`, because in some subclasses its parameters differ from `args`.
     copy = type(error).__new__(type(error), *error.args)
     vars(copy).update(vars(error))
     cause = copy.__cause__ = error.__cause__

@@ -18,10 +18,10 @@ _PAUSE_S: Final = 0.05
 
 @contextmanager
 def locked(path: Path, *, wait_s: float) -> Iterator[None]:
-    """Hold the lock of a folder, or of a file that need not exist. Take it before the first read.
+    """Hold the lock of a folder, or of a file that need not exist. Take it before reading what you will rewrite.
 
-    Raises NotCommitted if another holder keeps the lock for `wait_s`. Where no lock can be had, as in a read-only
-    folder, the block runs without one, and reports its own errors.
+    Raises NotCommitted if another holder keeps the lock for `wait_s`. If no lock can be taken at all, as in a read-only
+    folder, the block runs without one. Its own reads and writes then report whatever is wrong.
     """
     deadline_s = time.monotonic() + wait_s
     while True:
@@ -38,22 +38,23 @@ def locked(path: Path, *, wait_s: float) -> Iterator[None]:
 
 
 def _try_lock(path: Path, held: ExitStack) -> bool:
-    """Return False if another holder has the lock. Closing `held` releases it."""
+    """Try once to take the lock, and return whether the caller may go on. Closing `held` releases the lock."""
     try:
-        # Lock a hidden file, not `path`. An atomic write replaces a file and so drops its lock, and raftpay.sh already
-        # holds the lock of its folder when it calls us.
-        target = path / ".raftpay.lock" if path.is_dir() else path.with_name(f".raftpay-{path.name}.lock")
-        descriptor = os.open(target, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o666)
+        # Lock a hidden file, not `path` itself. An atomic write would replace a locked file, and so drop the lock. And
+        # raftpay.sh, the operator's script for Kubernetes, already holds a lock on its folder when it runs a command.
+        lock_path = path / ".raftpay.lock" if path.is_dir() else path.with_name(f".raftpay-{path.name}.lock")
+        descriptor = os.open(lock_path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o666)
         held.callback(os.close, descriptor)
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     except OSError:
         return True  # No lock can be had here, so go on without one.
-    # The last holder removes the hidden file, possibly after we have opened it.
+    # Each holder removes the hidden file when it is done, possibly just after we have opened it. So our lock counts
+    # only if the file that we locked is still the file at that path. Otherwise the caller tries again.
     with suppress(FileNotFoundError):
-        if os.path.samestat(os.fstat(descriptor), target.stat()):
-            held.callback(_remove, target)
+        if os.path.samestat(os.fstat(descriptor), lock_path.stat()):
+            held.callback(_remove, lock_path)
             return True
     return False
 

@@ -1,20 +1,30 @@
 """Lets the pickles that earlier releases wrote load, although their classes have since moved or gained fields.
 
-A pickle names a class by the module that defined it. If that module is gone, former_paths.py stands in for it, and asks
-`find_class`. If it still exists but has lost the class, it needs `__getattr__ = partial(find_class, __name__)`.
+Moved classes: a pickle names a class by the module that defined it. If that module is gone, former_paths.py makes a
+stand-in module, which calls `find_class`. A module that still exists but has lost the class must itself define
+`__getattr__ = partial(find_class, __name__)`.
+
+New fields: a dataclass that has gained fields is decorated with `loads_older_pickles`.
 """
 
 import dataclasses
 from importlib import import_module
 from typing import Any, Final, TypeVar
 
-_STATUS: Final = ("raftpay.protocol.status", "raftpay.protocol.recovery", "raftpay.protocol.relays", "raftpay.protocol")
+# The modules that now hold the classes of a node's status and of other replies.
+_STATUS_MODULES: Final = (
+    "raftpay.protocol.status",
+    "raftpay.protocol.recovery",
+    "raftpay.protocol.relays",
+    "raftpay.protocol",
+)
 
-# The keys are the private modules that pickles of any release name, so never change one. The values say where those of
-# their classes are now that `raftpay` itself does not export.
+# Each key is a private module that the pickles of some release name, so never change or remove a key. Its value lists
+# the modules in which to look for its classes now. `raftpay` itself is always searched first, so the value is empty if
+# `raftpay` exports all of them.
 PICKLED_MODULES: Final[dict[str, tuple[str, ...]]] = {
     "raftpay.app.views": ("raftpay.app.views",),
-    "raftpay.client.answers": ("raftpay.client.outcomes", *_STATUS),
+    "raftpay.client.answers": ("raftpay.client.outcomes", *_STATUS_MODULES),
     "raftpay.client.outcomes": ("raftpay.client.outcomes",),
     "raftpay.client.transactions": ("raftpay.client.transactions",),
     "raftpay.errors": ("raftpay.errors",),
@@ -27,10 +37,10 @@ PICKLED_MODULES: Final[dict[str, tuple[str, ...]]] = {
     "raftpay.ledger.transfer_results": (),
     "raftpay.ledger.types": (),
     "raftpay.money": (),
-    "raftpay.operations.recovery": _STATUS,
-    "raftpay.operations.relays": _STATUS,
-    "raftpay.operations.replies": _STATUS,
-    "raftpay.operations.status": _STATUS,
+    "raftpay.operations.recovery": _STATUS_MODULES,
+    "raftpay.operations.relays": _STATUS_MODULES,
+    "raftpay.operations.replies": _STATUS_MODULES,
+    "raftpay.operations.status": _STATUS_MODULES,
     "raftpay.ops.pay.lines": ("raftpay.ops.pay",),
     "raftpay.ops.pay.run": ("raftpay.ops.pay",),
     "raftpay.payment_files.layout": ("raftpay.payment_files",),
@@ -43,14 +53,15 @@ PICKLED_MODULES: Final[dict[str, tuple[str, ...]]] = {
     "raftpay.payments.lines": ("raftpay.payments",),
     "raftpay.payments.options": ("raftpay.payments",),
     "raftpay.payments.summary": ("raftpay.payments",),
-    "raftpay.protocol.recovery": _STATUS,
-    "raftpay.protocol.relays": _STATUS,
-    "raftpay.protocol.replies": _STATUS,
-    "raftpay.protocol.status": _STATUS,
+    "raftpay.protocol.recovery": _STATUS_MODULES,
+    "raftpay.protocol.relays": _STATUS_MODULES,
+    "raftpay.protocol.replies": _STATUS_MODULES,
+    "raftpay.protocol.status": _STATUS_MODULES,
 }
 
-# A frozen dataclass is pickled as a list of values. For a class and the length of an older list, these are the fields
-# that were later inserted before its end. Fields that are appended need no entry.
+# A frozen dataclass is pickled as a list of values without names, so the length of the list tells its version. Each key
+# is a class and the length of an older list. The value names the fields that such a list lacks, because they were
+# inserted later. Fields that were appended at the end of the class need no entry.
 _INSERTED_FIELDS: Final = {
     ("RaftConfig", 6): "election_round_trips_min",
     ("LimitsConfig", 7): "message_timeout_s waiting_bytes_max",
@@ -79,6 +90,10 @@ def loads_older_pickles(kind: type[Dataclass]) -> type[Dataclass]:
 
 
 def _set_fields(instance: Any, state: list[object] | tuple[None, dict[str, object]]) -> None:  # Any: a dataclass
+    """Restore a dataclass from its pickled `state`, and give the fields that the pickle lacks their defaults.
+
+    `state` is a list of values for a frozen dataclass, and (None, values by name) for any other.
+    """
     fields = dataclasses.fields(instance)
     if isinstance(state, list):
         inserted = _INSERTED_FIELDS.get((type(instance).__name__, len(state)), "").split()

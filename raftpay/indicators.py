@@ -3,12 +3,15 @@
 server/watch/sampler.py measures them every second, and raftpay.health evaluates them. /metrics and the bug report list
 them automatically. Samples are stored and sent as arrays, so append new fields with a default, and never reorder or
 remove a field.
+
+`CatchUpInfo`, the progress report of a node that is behind its leader, is declared here too.
 """
 
 from typing import Annotated, Final, NamedTuple, get_args, get_type_hints
 
 from msgspec import Struct
 
+# A node keeps this many samples, which is 15 minutes' worth.
 SAMPLES_MAX: Final = 15 * 60
 
 
@@ -152,8 +155,9 @@ class CatchUpInfo(Struct, frozen=True, kw_only=True):
 
 
 def _table(kind: type[Struct]) -> dict[str, IndicatorInfo]:
+    """Return the `IndicatorInfo` of each field of the struct that is annotated with one, by the field's name."""
     hints = get_type_hints(kind, include_extras=True)
-    return {name: note for name, hint in hints.items() for note in get_args(hint) if isinstance(note, IndicatorInfo)}
+    return {name: info for name, hint in hints.items() for info in get_args(hint) if isinstance(info, IndicatorInfo)}
 
 
 INDICATORS: Final = _table(Sample)

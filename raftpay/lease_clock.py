@@ -27,6 +27,7 @@ class LeaseClock:
         self._wall_ns = wall_ns
         # The expected difference between the wall clock and the boot clock. A change in it reveals a jump.
         self._offset_ns = wall_ns() - boot_ns()
+        # The sum of all forward jumps (steps) of the wall clock so far.
         self._steps_ns = 0
 
     def now_s(self) -> float:
@@ -38,7 +39,9 @@ class LeaseClock:
             self._offset_ns += step_ns
             self._steps_ns += step_ns
         elif step_ns < -_STEP_NS_MIN:
-            # The wall clock seems to have gone back. Read it again, as a delay between the readings looks the same.
+            # The wall clock seems to have gone back, which changes only the expected difference. A delay between the
+            # two readings above looks the same, so read the wall clock again, and lower the difference only if that
+            # confirms it.
             self._offset_ns = min(self._offset_ns, self._wall_ns() - boot_ns)
         return (boot_ns + self._steps_ns) / 1e9
 

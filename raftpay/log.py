@@ -14,6 +14,7 @@ import threading
 import time
 from typing import Final
 
+# The attribute of a log record in which `log_line` passes its fields to the formatters.
 _FIELDS: Final = "raftpay_fields"
 # Matches a %-placeholder in a log message. In "node=%s", it also captures the field name "node".
 _PLACEHOLDER: Final = re.compile(r"(?:(\w+)=)?%[-+.\d]*[a-z]")
@@ -36,9 +37,10 @@ class LineFormatter(logging.Formatter):
         package = record.name.removeprefix("raftpay.")
         line = f"{_time_of(record)} {record.levelname} {package} {record.getMessage()}"
         fields: dict[str, object] = getattr(record, _FIELDS, {})
-        line += "".join(f" {key}={_shown(value)}" for key, value in fields.items())
+        line += "".join(f" {key}={_quote_if_needed(value)}" for key, value in fields.items())
         if record.exc_info:
             line += f" traceback={json.dumps(self.formatException(record.exc_info))}"
+        # Escape line breaks and other control characters, so that each record stays on one line.
         if line.isprintable():
             return line
         return "".join(character if character.isprintable() else repr(character)[1:-1] for character in line)
@@ -70,7 +72,7 @@ def _time_of(record: logging.LogRecord) -> str:
     return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(record.created))}.{int(record.msecs):03d}Z"
 
 
-def _shown(value: object) -> str:
+def _quote_if_needed(value: object) -> str:
     text = str(value)
     needs_quotes = not text or not text.isprintable() or set(text) & set(" \"'=")
     return json.dumps(text) if needs_quotes else text
@@ -87,8 +89,10 @@ class BackgroundHandler(logging.Handler):
         self._fd = fd
         # The writer thread's queue. Bytes are a line to write, an Event is set once reached, and None ends the thread.
         self._lines: queue.SimpleQueue[bytes | threading.Event | None] = queue.SimpleQueue()
-        # Counts of lost lines: never queued, failed to write, and already reported. No two threads update one at once.
+        # Counts of lost lines: `_dropped` were never queued, and `_failed` could not be written. `_reported` of them
+        # have been mentioned in the log. No two threads update the same counter at once.
         self._dropped = self._failed = self._reported = 0
+        # True if only a part of the last line was written. The next line then begins with a line break.
         self._is_mid_line = False
         threading.Thread(target=self._run, name="raftpay log", daemon=True).start()
 
@@ -115,6 +119,7 @@ class BackgroundHandler(logging.Handler):
         return f"{self.format(record)}\n".encode(errors="backslashreplace")
 
     def _run(self) -> None:
+        """Write the queued lines, in the writer thread. After each successful write, report any newly lost lines."""
         while (line := self._lines.get()) is not None:
             if isinstance(line, threading.Event):
                 line.set()
@@ -126,7 +131,10 @@ class BackgroundHandler(logging.Handler):
                     self._reported += lost
 
     def _try_write(self, line: bytes) -> bool:
-        """Write a line and return whether that worked. Bypass sys.stderr: a blocked write would hold its lock."""
+        """Write a line and return whether that worked.
+
+        This bypasses sys.stderr, because a write that blocks there would hold the lock of sys.stderr.
+        """
         rest = b"\n" + line if self._is_mid_line else line
         while rest:
             try:

@@ -1,6 +1,8 @@
 """Checks and reads a relay's webhook requests. A receiver needs only `verify`, and not `raftpay[server]`.
 
 The format is that of Standard Webhooks (standardwebhooks.com). The relay signs with the functions in this module.
+A request has the headers webhook-id, webhook-timestamp and webhook-signature. The signature is "v1," and the base64 of
+an HMAC-SHA256 of "ID.TIMESTAMP.BODY". With several secrets, the header has one signature for each, separated by spaces.
 """
 
 import base64
@@ -21,6 +23,7 @@ from raftpay.times import parse_time, timestamp_of
 
 __all__ = ["WebhookError", "WebhookEvent", "verify"]
 
+# The shell command that makes a new secret, for use in messages.
 SECRET_RECIPE: Final = 'echo "whsec_$(openssl rand -base64 32)"'  # noqa: S105 - a command, not a secret
 _SECRET_BYTES_MIN: Final = 24
 TOLERANCE_S: Final = 300.0
@@ -170,15 +173,18 @@ def _event_of(view: _Json) -> WebhookEvent:
 
 
 def _with_balances(view: _Json, timestamp: int) -> _Json:
+    """Return a copy of an event's or a transaction's JSON in which each of its balances has this `timestamp`."""
     balances = view.get("balances", {})
     return view | {"balances": {id_: balance | {"timestamp": timestamp} for id_, balance in balances.items()}}
 
 
 def _transfer_of(view: _Json) -> _Json:
+    """Return a copy of a transfer's JSON with its flags and its time as the integers that a TransferRecord has."""
     return view | {"flags": _bits(TransferFlag, view["flags"]), "timestamp": _nanoseconds(view["time"])}
 
 
 def _bits(kind: type[AccountFlag | TransferFlag], names: list[str]) -> int:
+    """Combine the flags with these lower-case names into one integer. Unknown names are ignored."""
     return sum(flag.value for name, flag in kind.__members__.items() if name.lower() in names)
 
 
