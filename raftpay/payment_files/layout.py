@@ -64,7 +64,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Raise ConfigError if the encoding is unknown, or if an option contains bytes that are not valid text."""
         try:
             # Computing `meaning` encodes the options as JSON, which fails for undecodable bytes.
-            assert self.meaning is not None
+            _ = self.meaning
         except UnicodeError as error:
             raise ConfigError("--map, --set or --sheet has bytes that are not text in this locale") from error
         try:
