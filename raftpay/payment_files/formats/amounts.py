@@ -2,6 +2,13 @@
 
 `TableSurvey` makes one pass over the whole table, to learn its decimal separator. `AmountReader` then converts each
 amount with that separator, and refuses an ambiguous one.
+
+For example, 1,234 is 1234 in a table of euros that also has 12.50. If no other amount shows the separator, the line may
+be refused, and the user is asked for --decimal.
+
+A *mark* is a decimal separator. An amount has one *reading* for each mark with which it makes sense: 1,234 has "1234"
+and "1.234". A *unit* is a currency sign or code as it is written, and `places` are a currency's decimals. A
+`NumberCell` comes from a workbook, and always has a point.
 """
 
 import re
@@ -18,6 +25,7 @@ from raftpay.payment_files.formats.csv_reader import TableRow, cell_at
 from raftpay.payment_files.formats.row_looks import Look, RowLooks
 from raftpay.payment_files.options import PayOptions
 
+# Matches an amount with a point and one or two decimals, such as 12.5 or 12.34.
 _CENTS: Final = re.compile(r"[0-9]+\.[0-9]{1,2}").fullmatch
 # Matches what follows the comma when an unquoted amount, such as 1,234.50, was split into two CSV fields.
 REST_OF_AMOUNT: Final = re.compile(r"[0-9]{1,2}|[0-9]{3}(\.[0-9]+)?").fullmatch
@@ -34,7 +42,8 @@ class TableSurvey:
         self.has_odd_rows = False
         # The line numbers of the last row that may be paid, and of the last row that has an amount.
         self.last_payable_line = self.last_amount_line = 0
-        # Whether the first or the last row that may be paid is one like "Total Sales".
+        # Whether the first or the last row that may be paid could be either a subtotal or a firm, as "Total Sales"
+        # could. row_rule.py is then stricter with such rows.
         self.is_framed = False
         # Whether any amount consists only of digits.
         self.has_whole_amounts = False
@@ -57,7 +66,8 @@ class TableSurvey:
         amount_at = places.get(self._columns.amount)
         id_at = places.get("id")
         cents_count = 0
-        # The looks of the first and the last row that may be paid. An ordinary row has None.
+        # A *look* describes a row that may be a total (row_looks.py), and is None for an ordinary row. These are the
+        # looks of the first and the last row that may be paid.
         first_look = last_look = None
         for row, look in RowLooks(self._columns).describe(rows):
             self.last = row
@@ -82,13 +92,15 @@ class TableSurvey:
                 continue
 
             cell = fields[amount_at]
-            # For speed, the usual amount like 12.34 is only counted.
+            # For speed, the usual amount like 12.34 is only counted. The exact type excludes a workbook's numbers,
+            # which say nothing about how the table's text is written.
             is_cents = type(cell) is str and _CENTS(cell) is not None
             cents_count += is_cents
             if is_cents or self._try_count_amount(cell):
                 self.last_amount_line = line
                 last_look = look
             if amount_at + 1 < len(fields) and fields[amount_at + 1].isdigit():
+                # The cells `12,50` may be one amount. The cells `12.00,50` or `12,5000` cannot be.
                 may_be_split = cell.isdigit() and REST_OF_AMOUNT(fields[amount_at + 1])
                 self.has_numbers_beside |= not may_be_split
         self.is_framed = any(look and look.is_total_or_firm for look in (first_look, last_look))
@@ -98,14 +110,14 @@ class TableSurvey:
 
     def _try_count_amount(self, cell: str) -> bool:
         """Note how the cell writes its amount. Return False if it has none."""
-        found = notation.split_amount(cell)
-        if found is None:
+        written = notation.split_amount(cell)
+        if written is None:
             return False
         self.has_whole_amounts |= cell.strip().isdigit()
-        self.has_units |= bool(found.unit)
-        self.has_fractions |= any("." in reading for reading in found.readings.values())
-        if len(found.readings) == 1 and not isinstance(cell, NumberCell):
-            ((mark, reading),) = found.readings.items()
+        self.has_units |= bool(written.unit)
+        self.has_fractions |= any("." in reading for reading in written.readings.values())
+        if len(written.readings) == 1 and not isinstance(cell, NumberCell):
+            ((mark, reading),) = written.readings.items()
             self.marks[mark] += 1
             self.has_thousandths |= len(reading.partition(".")[2]) == 3
         return True
@@ -113,6 +125,7 @@ class TableSurvey:
 
 # An amount with more digits than this was probably printed from a float, and may have rounding noise.
 _FLOAT_DIGITS: Final = 15
+# A warning that follows each suggestion of --decimal in a message.
 _DECIMAL_EFFECTS: Final = "(which accepts every amount that has an unclear mark or may be cut in two at a comma)"
 # Matches an amount that may have no decimals, such as "1", "€ 1" or "1.234".
 _WHOLE: Final = re.compile(r"[^0-9.,]*[0-9]+(\.[0-9]{3})*").fullmatch
@@ -148,17 +161,17 @@ class AmountReader:
 
         A cell that is not an amount at all is returned unchanged, so that `money.parse` reports the error.
         """
-        found = notation.split_amount(cell)
+        written = notation.split_amount(cell)
         columns = self._columns
         places = self.places(currency)
-        if found is None:
+        if written is None:
             return cell
         if columns.unit and currency not in notation.currencies_of(columns.unit):
             raise money.AmountError(f"its column is in {columns.unit}, but the currency is {currency}")
-        found = self._with_paid_sign(cell, found)
+        written = self._with_paid_sign(cell, written)
         is_minor = columns.amount == MINOR
         decimals = 0 if is_minor else places
-        amount = notation.plain_number(found, self.mark_of(cell, found, currency), currency, decimals)
+        amount = notation.plain_number(written, self.mark_of(cell, written, currency), currency, decimals)
         if isinstance(cell, NumberCell):
             amount = without_noise(amount, decimals)
             check_amount(cell, amount.removeprefix("-"), currency)
@@ -166,90 +179,96 @@ class AmountReader:
             amount = without_noise(amount, decimals)
         if not is_minor:
             return amount
-        if not amount.isdigit() or found.unit:
+        if not amount.isdigit() or written.unit:
             raise money.AmountError(f"{cell!r} is not a whole number of minor units")
         return money.format(int(amount), currency, exponent=places)
 
-    def _with_paid_sign(self, cell: str, found: notation.WrittenAmount) -> notation.WrittenAmount:
+    def _with_paid_sign(self, cell: str, written: notation.WrittenAmount) -> notation.WrittenAmount:
         """Drop the minus of an amount in a negated column. Raises AmountError if the amount has the wrong sign."""
         if self._columns.is_negated:
-            if not found.is_negative:
+            if not written.is_negative:
                 raise money.AmountError(f"{cell!r} is money coming in: with this --map only negative amounts are paid")
-            return found._replace(is_negative=False)
-        if found.is_negative and self._columns.amount != "overdraft_limit":
+            return written._replace(is_negative=False)
+        if written.is_negative and self._columns.amount != "overdraft_limit":
             raise money.AmountError(
                 f"{cell!r} is negative, and amounts are never negative: to send money back swap the accounts. If this "
                 "list writes what is to be paid with a minus: --map amount=-COLUMN then pays every negative line"
             )
-        return found
+        return written
 
     def try_value(self, cell: str, currency: str) -> Decimal | None:
         """Return the amount with its sign, or None if it is malformed."""
         if self.mark != "," and _CENTS(cell):
             return Decimal(cell)
-        found = notation.split_amount(cell)
-        if found is None:
+        written = notation.split_amount(cell)
+        if written is None:
             return None
         try:
-            value = Decimal(found.readings[self.mark_of(cell, found, currency)])
+            value = Decimal(written.readings[self.mark_of(cell, written, currency)])
         except money.AmountError:
             return None
-        return -value if found.is_negative else value
+        return -value if written.is_negative else value
 
     def possible_values(self, cell: str) -> list[Decimal]:
         """Return what the amount of a total may mean, without its sign. It may be written unlike the other amounts."""
-        found = notation.split_amount(cell)
-        assert found is not None
+        written = notation.split_amount(cell)
+        assert written is not None
         mark = "." if isinstance(cell, NumberCell) else self.mark
-        readings = [found.readings[mark]] if mark in found.readings else found.readings.values()
+        readings = [written.readings[mark]] if mark in written.readings else written.readings.values()
         return list(map(Decimal, readings))
 
-    def mark_of(self, cell: str, found: notation.WrittenAmount, currency: str) -> str:
+    def mark_of(self, cell: str, written: notation.WrittenAmount, currency: str) -> str:
         """Return the decimal separator to use for the cell. Raises AmountError if that is unclear or not the file's."""
         if isinstance(cell, NumberCell):
             return "."
-        if not found.is_ambiguous:
-            if self.mark and self.mark not in found.readings:
+        if not written.is_ambiguous:
+            if self.mark and self.mark not in written.readings:
                 raise money.AmountError(
                     f"{cell!r} does not fit the decimal {notation.MARKS[self.mark]} of this file: write all alike"
                 )
-            return next(iter(found.readings))
-        if self._is_mark_given or self._is_table_mark_plausible(found, currency):
+            return next(iter(written.readings))
+        if self._is_mark_given or self._is_table_mark_plausible(written, currency):
             return self.mark
         if self._is_point_evident(cell, currency):
             return "."
         raise money.AmountError(
-            f"{notation.describe_ambiguity(cell, found)} {currency}, and the other amounts do not settle it. "
+            f"{notation.describe_ambiguity(cell, written)} {currency}, and the other amounts do not settle it. "
             f"Say which mark comes before decimals: --decimal . or --decimal , {_DECIMAL_EFFECTS}"
         )
 
-    def _is_table_mark_plausible(self, found: notation.WrittenAmount, currency: str) -> bool:
+    def _is_table_mark_plausible(self, written: notation.WrittenAmount, currency: str) -> bool:
         """Return whether the other amounts agree on a separator, and that suits this ambiguous amount's currency."""
         if len(self._survey.marks) != 1:
             return False
         has_thousandths = self.places(currency) >= 3
-        reading = found.readings[self.mark]
+        reading = written.readings[self.mark]
+        # With the table's mark, the amount has no decimals.
         if "." not in reading:
             # Even in a file that has 12.34, the amount 1,234 may mean 1.234 if its currency has three decimals.
             return not has_thousandths
         if has_thousandths or self._survey.has_thousandths:
             return True
-        # In that file, 1.000 may mean a thousand euros. But 1.234 passes, so that `money.parse` refuses its decimals.
+        # Even in a file that has 12.34, the amount 1.000 may mean a thousand euros, so it stays ambiguous. 1.234 is
+        # passed on, because `money.parse` will refuse it for having too many decimals.
         return not reading.endswith("0")
 
     def _is_point_evident(self, cell: str, currency: str) -> bool:
         """Return whether an ambiguous amount has "." as its decimal separator, even if no other amount shows that."""
         if "," in self._survey.marks:
             return False
+        # In raftpay's own format, 1.234 is the normal way to write an amount of a currency with three decimals.
         is_raftpays_format = self._columns.is_documented and self._separator == ","
         if is_raftpays_format and "." in cell and self.places(currency) >= 3:
             return True
+        # In a currency without decimals, such as JPY, the comma in 1,234 groups thousands. This is not assumed in a
+        # file with semicolons, which usually has decimal commas.
         return self._separator != ";" and notation.is_grouped(cell, currency)
 
     def check_whole(self, cell: str, beside: str, column: str, currency: str) -> None:
         """Raise AmountError if the amount `cell` and the next cell, `beside`, may be one amount split at its comma.
 
-        `column` is raftpay's name for the column of `beside`.
+        For example, an unquoted 1,234.50 arrives as "1" and "234.50". `column` is raftpay's name for the column of
+        `beside`, or "" if that column is not read.
         """
         if self._separator != "," or column in ("id", "debit_account", "credit_account"):
             return

@@ -2,6 +2,12 @@
 
 A number format (ECMA-376, 18.8.31) can round an amount or pad an id with zeros. The user may then have meant either the
 shown or the stored value, so the line is rejected.
+
+For example, the format "0.00" shows a stored 12.345 as 12.35, and "00000" shows the account 123 as 00123.
+
+The module has two halves. While the workbook is parsed, `SheetDisplay` collects each cell's format (its *code*), and
+`formatted` applies that. While the table is read, `text_of` and `check_amount` compare what a `WorkbookCell` shows with
+what it stores.
 """
 
 import re
@@ -18,6 +24,7 @@ from raftpay.money import notation
 from raftpay.payment_files.forms import KEY, is_metadata_column, malformed
 from raftpay.payment_files.ids import normal_key
 
+# The *flaws* for which a cell's value cannot be trusted. Each continues a message that begins with the column's name.
 UNCALCULATED: Final = "is a formula that was never calculated"
 ERROR: Final = "shows an error"
 STRUCK: Final = "is struck through"
@@ -31,10 +38,14 @@ _BUILT_IN: Final = {
     9: "0%",
     10: "0.00%",
 }
+# Splits a format into tokens: quoted text, a bracket such as [Red], a character after a backslash, _ or *, the word
+# General, an exponent, or any single character.
 _TOKEN: Final = re.compile(r'"[^"]*"|\[[^\]]*\]|[\\_*].|General|E[+-]|.', re.IGNORECASE | re.DOTALL)
+# Matches a token such as [>100], and gives its comparison and its limit.
 _CONDITION: Final = re.compile(r"\[(<|>|=|<=|>=|<>)(-?[0-9]+\.?[0-9]*)\]").fullmatch
-_TESTS: Final = {"<": lt, ">": gt, "=": eq, "<=": le, ">=": ge, "<>": ne}
-_DIGITS: Final = ("0", "#", "?")
+_COMPARISONS: Final = {"<": lt, ">": gt, "=": eq, "<=": le, ">=": ge, "<>": ne}
+# The placeholders for a digit in a format.
+_PLACEHOLDERS: Final = ("0", "#", "?")
 _ROUNDING: Final = Context(prec=1000, rounding=ROUND_HALF_UP)
 
 
@@ -46,19 +57,19 @@ class CellStyle(NamedTuple):
 
 
 def styles_of(
-    used: Iterable[tuple[int, int]], codes: Mapping[int, str], struck: Sequence[bool]
+    format_and_font_ids: Iterable[tuple[int, int]], format_codes: Mapping[int, str], struck_fonts: Sequence[bool]
 ) -> dict[int, CellStyle]:
     """Return those cell styles of a workbook that have a number format or strikethrough, keyed by style index.
 
-    `used` lists each style as (number format id, font index). `codes` has the workbook's custom number formats by id.
-    `struck` says for each font whether it is struck through.
+    `format_and_font_ids` lists each style as (number format id, font index). `format_codes` has the workbook's custom
+    number formats by id. `struck_fonts` says for each font whether it is struck through.
     """
     styles = {}
-    for at, (format_id, font) in enumerate(used):
-        code = codes.get(format_id, _BUILT_IN.get(format_id, ""))
-        is_struck = any(struck[font : font + 1])  # A slice allows for a font that the workbook lacks.
+    for index, (format_id, font) in enumerate(format_and_font_ids):
+        code = format_codes.get(format_id, _BUILT_IN.get(format_id, ""))
+        is_struck = any(struck_fonts[font : font + 1])  # A slice allows for a font that the workbook lacks.
         if is_struck or code not in ("", "General", "@"):
-            styles[at] = CellStyle(code, is_struck)
+            styles[index] = CellStyle(code, is_struck)
     return styles
 
 
@@ -76,16 +87,19 @@ class SheetDisplay:
     flaws: defaultdict[int, dict[int, str]] = field(default_factory=lambda: defaultdict(dict))
 
     def style(self, row: int, column: int, style: CellStyle | None) -> None:
+        """Record a cell's style. None stands for a style that does not matter for payments."""
         if style is not None:
             self.codes[column][row] = style.code
             if style.is_struck:
                 self.flaws[row][column] = STRUCK
 
     def merge(self, first_row: int, last_row: int, column: int) -> None:
+        """Record a merged area. Only its top cell has the value, so the cells below get the flaw MERGED."""
         for row in range(first_row + 1, last_row + 1):
             self.flaws[row][column] = MERGED
 
     def shown(self, row: int, column: int, digits: str) -> str:
+        """Return the text that a cell shows, given the number that it stores, such as "12.5"."""
         code = self.codes[column].get(row)
         return formatted(digits, code) if code else self.texts[column].get(row, digits)
 
@@ -93,10 +107,11 @@ class SheetDisplay:
 def formatted(digits: str, code: str) -> str:
     """Apply the spreadsheet number format `code` to a number, using a decimal point and no thousands separators.
 
+    For example, "1234.5" with the code `#,##0.00 "EUR"` gives "1234.50 EUR".
     Formats for fractions and scientific notation leave the number unchanged.
     """
     number = Decimal(digits)
-    tokens = _section(code, number)
+    tokens = _section_for(code, number)
     is_scientific = any(token.upper() in ("E+", "E-") for token in tokens)
     is_fraction = "?" in tokens and "/" in tokens
     if is_scientific or is_fraction:
@@ -111,7 +126,7 @@ def formatted(digits: str, code: str) -> str:
 
 def _fill_in_digits(texts: list[str], tokens: list[str], number: Decimal) -> None:
     """Write the number into the digit placeholders of a format. `texts` has what each token shows without a digit."""
-    places = [at for at, token in enumerate(tokens) if token in _DIGITS]
+    places = [at for at, token in enumerate(tokens) if token in _PLACEHOLDERS]
     if not places:
         return
     point = tokens.index(".") if "." in tokens else len(tokens)
@@ -133,7 +148,7 @@ def _fill_in_digits(texts: list[str], tokens: list[str], number: Decimal) -> Non
     texts.insert(min(places[0], point), whole)  # These are the leading digits for which the format has no place.
 
 
-def _section(code: str, number: Decimal) -> list[str]:
+def _section_for(code: str, number: Decimal) -> list[str]:
     """Return the tokens of the format's section that applies to this number."""
     sections = _sections(code)
     if not any(condition for condition, _ in sections):
@@ -149,7 +164,7 @@ def _section(code: str, number: Decimal) -> list[str]:
         if condition is None:
             return tokens
         comparison, limit = condition.groups()
-        if _TESTS[comparison](number, Decimal(limit)):
+        if _COMPARISONS[comparison](number, Decimal(limit)):
             return tokens
     return ["General"]
 
@@ -173,10 +188,13 @@ def _literal(token: str) -> str:
     return "" if token[0] in "[_*#?," else token.removeprefix("\\").strip('"')
 
 
-# Splits a cell's displayed text into what precedes the number, the number, and what follows it.
+# Splits a cell's displayed text into what precedes the number, the number, and what follows it: "€ 1,234.50 net" gives
+# "€ ", "1,234.50" and " net". A leading point belongs to the number in ".50", but not after a letter, as in "Fr.50".
 _PARTS: Final = re.compile(r"(.*?)((?:(?<![^\W\d])[.,])?[0-9](?:.*[0-9])?)(.*)", re.DOTALL).fullmatch
-_CENTS_NOISE: Final = Decimal("1e-4")
-_DIGITS_NOISE: Final = Decimal("1e-14")
+# A deviation counts as noise up to this many minor units, plus the share `_RELATIVE_NOISE` of the amount. That second
+# part is capped at a hundredth of a minor unit.
+_ABSOLUTE_NOISE: Final = Decimal("1e-4")
+_RELATIVE_NOISE: Final = Decimal("1e-14")
 
 
 class WorkbookCell(str):
@@ -209,7 +227,8 @@ def without_noise(digits: str, places: int) -> str:
         return digits
     minor = Decimal(digits).scaleb(places)
     whole = minor.to_integral_value()
-    is_noise = abs(minor - whole) < _CENTS_NOISE + min(abs(minor) * _DIGITS_NOISE, 100 * _CENTS_NOISE)
+    is_noise = abs(minor - whole) < _ABSOLUTE_NOISE + min(abs(minor) * _RELATIVE_NOISE, 100 * _ABSOLUTE_NOISE)
+    # Decimal calculates with 28 digits, so it may have rounded a longer number.
     return f"{whole.scaleb(-places):f}" if is_noise and len(digits) < 28 else digits
 
 
@@ -221,6 +240,7 @@ def text_of(name: str, cell: str, *, is_amount: bool) -> str:
     if not isinstance(cell, WorkbookCell):
         return cell
     is_text = name == "reference" or is_metadata_column(name)
+    # A reference or metadata may be merged over several rows.
     if cell.flaw and not (is_text and cell.flaw == MERGED):
         raise malformed(
             f"{name} {cell.flaw}: give the cell a plain value of its own. "
@@ -245,10 +265,11 @@ def _shows_its_id(cell: WorkbookCell) -> bool:
     if cell.shown == cell:
         return True
     is_padded = cell.shown.startswith("0") and not cell.startswith("0")
-    return not is_padded and _means(notation.split_amount(cell.shown), cell)
+    return not is_padded and _can_mean(notation.split_amount(cell.shown), cell)
 
 
 def _text_of_key(cell: WorkbookCell) -> str:
+    """Return a cell of a --key column. Raises LineError if the cell shows another key than it stores."""
     # A CSV export of the sheet would have the shown text, and so another key.
     if normal_key(cell.shown) != normal_key(cell):
         raise malformed(
@@ -261,17 +282,20 @@ def _text_of_key(cell: WorkbookCell) -> str:
 def check_amount(cell: NumberCell, amount: str, currency: str) -> None:
     """Raise AmountError if the cell shows a different amount or currency from the one that would be paid."""
     parts = _PARTS(cell.shown)
+    # A format may show zero without any digit, for example as "-".
     if cell.shown == cell or (parts is None and not Decimal(amount)):
         return
     before, number, after = parts.groups() if parts else ("", "", "")
-    if ("-" in before and not cell.startswith("-")) or not _means(notation.split_amount(number), amount):
+    if ("-" in before and not cell.startswith("-")) or not _can_mean(notation.split_amount(number), amount):
         raise money.AmountError(
             f"it is shown as {cell.shown[:64]!r}, but the cell holds {cell}. Show it in full, or round it with ROUND"
         )
+    # Text around the number that is no currency, such as "net", is accepted.
     for unit in re.split(r"[\s()-]+", f"{before} {after}"):
         if currency not in (notation.currencies_of(unit) or (currency,)):
             raise money.AmountError(f"it is shown in {unit}, but the currency is {currency}")
 
 
-def _means(found: notation.WrittenAmount | None, digits: str) -> bool:
-    return found is not None and Decimal(digits) in map(Decimal, found.readings.values())
+def _can_mean(shown: notation.WrittenAmount | None, digits: str) -> bool:
+    """Return whether a shown amount equals the number `digits`, with either a point or a comma as its decimal mark."""
+    return shown is not None and Decimal(digits) in map(Decimal, shown.readings.values())

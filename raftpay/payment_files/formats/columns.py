@@ -3,7 +3,12 @@
 A column is matched by the option --map, by raftpay's name for it, or by a name that other programs use. The known names
 come from PayPal Payouts, Wise, Revolut, Stripe and payment lists in several languages.
 
-unused_columns.py checks the remaining columns.
+For example, the header `Name,IBAN,Betrag (EUR),Verwendungszweck` gives credit_account the index 1, amount 2 and
+reference 3. The name is ignored, and --set must supply the debit_account. unused_columns.py checks the columns that are
+not read.
+
+In this module, a *place* is a column's index in a row, and a *key* is a column's name after `column_key`. A *form*
+(forms.py) lists raftpay's required and optional columns for payments or for accounts.
 """
 
 import difflib
@@ -29,6 +34,7 @@ def column_key(name: str) -> str:
 
 
 def _keys(names: str) -> tuple[str, ...]:
+    """Return the keys of a comma-separated list of column names."""
     return tuple(map(column_key, names.split(",")))
 
 
@@ -111,12 +117,17 @@ PAYPAL_COLUMNS: Final = (
 # At most this many non-empty rows, such as titles, may stand above the header.
 TITLE_ROWS_MAX: Final = 50
 COLUMNS_MAX: Final = 1000
+# raftpay's name for a column of amounts in minor units: 1234 for 12.34 EUR. It takes the place of `amount`.
 MINOR: Final = "amount_minor"
 
+# Splits a column's name into the name proper (group 1) and what may be a currency. The currency stands in brackets
+# (group 2), as in "Amount (EUR)" or "Amount [in EUR]", or is a short last word (group 3), as in "amount_eur".
 _UNIT_IN_NAME: Final = re.compile(
     r"(.+?)[ _]*(?:[(\[\uff08] *(?:in )?([^)\]\uff09]+?) *[)\]\uff09]|[ _](?:in )?(\S{1,3}))"
 )
+# Finds six digits in a row or an @, as in "DE89370400440532013000" or "ann@example.com".
 _LIKE_ACCOUNT: Final = re.compile("[0-9]{6}|@")
+# Finds a remark in a column's name, as in "Reference ID (optional)".
 _OPTIONAL: Final = re.compile(r"\((?:optional|required|deprecated)\)", re.IGNORECASE)
 
 
@@ -124,6 +135,7 @@ _OPTIONAL: Final = re.compile(r"\((?:optional|required|deprecated)\)", re.IGNORE
 class ColumnMapping:
     """A row that may be the table's header, with the position that it gives to each of raftpay's columns."""
 
+    # All rows of the table, including the header and the titles. Each iteration begins at the first row.
     rows: Iterable[TableRow]
     form: Form
     # The line number of the header, or 0 if the table has none.
@@ -154,6 +166,7 @@ class ColumnMapping:
 
     @property
     def missing(self) -> list[str]:
+        """The required columns that neither the header nor --set supplies."""
         present = {*self.places, *self.values, *(["amount"] if MINOR in self.places else [])}
         return [name for name in self.form.required if name not in present]
 
@@ -186,7 +199,11 @@ class ColumnMapping:
 
 
 def find_header(tables: Iterable[Iterable[TableRow]], options: PayOptions) -> ColumnMapping:
-    """Return the best header found in any of `tables`, which are the same file split with different separators."""
+    """Return the best header found in any of `tables`, which are the same file split with different separators.
+
+    The first row that supplies all required columns wins. If there is none, the closest row is returned, and
+    `check_header` says what it lacks.
+    """
     form: Form = AccountForm() if options.noun is Noun.ACCOUNTS else PaymentForm("")
     _check_options(form, options)
     incomplete = []
@@ -210,11 +227,12 @@ def _as_header(
     if not titles and (implied := _implied_header(names, options)):
         columns.line = 0
         columns.names = implied
-    _match(columns, options)
+    _match_columns(columns, options)
     return columns
 
 
 def _likeness_to_header(columns: ColumnMapping) -> tuple[bool, int, bool]:
+    """Return a sort key that prefers a row without an amount, then more known columns, then the table's first row."""
     return not _has_number(columns), len(columns.places), not columns.titles
 
 
@@ -230,6 +248,7 @@ def _implied_header(cells: Sequence[str], options: PayOptions) -> list[str]:
     A table can do without a header only if --map gives column numbers, or if it is in PayPal's format.
     """
     given = {name: str(place).removeprefix("-") for name, place in options.layout.map.items()}
+    # As with --map credit_account=1 --map amount=3.
     if given and all(place.isdecimal() for place in given.values()):
         fields = {name: cells[int(place) - 1] for name, place in given.items() if 0 < int(place[:9]) <= len(cells)}
         if _is_data(fields):
@@ -252,13 +271,14 @@ def _is_data(fields: dict[str, str]) -> bool:
 
 
 def _is_paypal_line(cells: Sequence[str]) -> bool:
+    """Return whether a row begins like `ann@example.com,12.50,USD`."""
     if len(cells) < 3:
         return False
     email, amount, currency = cells[:3]
     return "@" in email and notation.split_amount(amount) is not None and bool(notation.currencies_of(currency))
 
 
-def _known(form: Form) -> tuple[str, ...]:
+def _own_column_names(form: Form) -> tuple[str, ...]:
     """Return raftpay's names for the columns that a file of this form may have."""
     return (*form.required, *form.optional, *([MINOR] if "amount" in form.required else []))
 
@@ -270,8 +290,10 @@ def _aliases(options: PayOptions) -> dict[str, tuple[str, ...]]:
 def _check_options(form: Form, options: PayOptions) -> None:
     for option, names in (("--map", options.layout.map), ("--set", options.layout.set)):
         for name in names:
-            if name not in _known(form) and not is_metadata_column(name):
-                raise ConfigError(f"{option} {name}=…: expected one of {', '.join(_known(form))} before the =")
+            if name not in _own_column_names(form) and not is_metadata_column(name):
+                raise ConfigError(
+                    f"{option} {name}=…: expected one of {', '.join(_own_column_names(form))} before the ="
+                )
             if option == "--set" and name in ("id", "amount", MINOR):
                 raise ConfigError(f"--set {name}=…: each line needs its own {name}")
 
@@ -289,7 +311,7 @@ def find_column(given: str, names: Sequence[str]) -> int | None:
     return None
 
 
-def _match(columns: ColumnMapping, options: PayOptions) -> None:
+def _match_columns(columns: ColumnMapping, options: PayOptions) -> None:
     """Find each of raftpay's columns in the header: first by --map, then by its own name, then by its aliases."""
     lower_names = [name.strip().lower() for name in columns.names]
     columns.is_documented = set(columns.form.required) <= set(lower_names)
@@ -311,11 +333,11 @@ def _match_mapped(columns: ColumnMapping, options: PayOptions) -> None:
 
 
 def _match_own_names(columns: ColumnMapping, options: PayOptions, lower_names: list[str]) -> None:
-    for name in _known(columns.form):
+    for name in _own_column_names(columns.form):
         _take_first_free(columns, options, name, _places_of(name, lower_names))
     for place, lower_name in enumerate(lower_names):
         if is_metadata_column(lower_name):
-            # The key after the dot keeps its case.
+            # The metadata key after the dot keeps its case: "Metadata.OrderNo" becomes "metadata.OrderNo".
             prefix = lower_name.partition(".")[0]
             key = columns.names[place].strip().partition(".")[2]
             _take_first_free(columns, options, f"{prefix}.{key}", [place])
@@ -324,7 +346,7 @@ def _match_own_names(columns: ColumnMapping, options: PayOptions, lower_names: l
 def _match_similar_names(columns: ColumnMapping, options: PayOptions) -> None:
     """Match other spellings of raftpay's own names, such as "Debit Account", and then other programs' names."""
     aliases = _aliases(options)
-    known = _known(columns.form)
+    known = _own_column_names(columns.form)
     keys = [_key_without_unit(name, aliases) for name in columns.names]
     for name in dict.fromkeys([*known, *aliases]):
         # Try aliases unless --set supplies the value (currency excepted), or the header has all of raftpay's own names.
@@ -347,12 +369,15 @@ def _places_of(wanted: str, names: list[str]) -> list[int]:
 
 
 def _take_first_free(columns: ColumnMapping, options: PayOptions, name: str, candidates: list[int]) -> None:
-    """Give the column `name` the first of the candidate indexes that no other column has, unless it is settled."""
+    """Give the column `name` the first of the candidate indexes that no other column has.
+
+    Nothing changes if the column has an index already, or if --map names the column.
+    """
     places = columns.places
     if name in places or name in options.layout.map:
         return
     if name in ("amount", MINOR) and columns.amount in places:
-        return  # A table has only one of the two.
+        return  # A table has either `amount` or `amount_minor`.
     free = [place for place in candidates if place not in places.values()]
     if not free:
         return
@@ -363,11 +388,11 @@ def _take_first_free(columns: ColumnMapping, options: PayOptions, name: str, can
 
 def _name_and_unit(name: str) -> tuple[str, str]:
     """Split "Amount (EUR)" into ("Amount", "EUR"). A name without a currency, like "Amount (cents)", is kept whole."""
-    found = _UNIT_IN_NAME.fullmatch(name.strip()[:100])
-    if found is None:
+    match = _UNIT_IN_NAME.fullmatch(name.strip()[:100])
+    if match is None:
         return name, ""
-    unit = found[2] or found[3]
-    return (found[1], unit) if notation.currencies_of(unit) else (name, "")
+    unit = match[2] or match[3]
+    return (match[1], unit) if notation.currencies_of(unit) else (name, "")
 
 
 def _key_without_unit(name: str, aliases: dict[str, tuple[str, ...]]) -> str:
@@ -399,6 +424,7 @@ def check_header(columns: ColumnMapping, options: PayOptions) -> None:
 
 
 def _check_not_statement(columns: ColumnMapping, options: PayOptions, where: str) -> None:
+    """Refuse a table that seems to be a bank statement, because it has a column such as "Balance" or "Booking date"."""
     is_confirmed = columns.is_documented or columns.amount in options.layout.map
     if is_confirmed or options.noun is Noun.ACCOUNTS:
         return
@@ -415,6 +441,7 @@ def _check_not_statement(columns: ColumnMapping, options: PayOptions, where: str
 
 
 def _check_unambiguous(columns: ColumnMapping, options: PayOptions, where: str) -> None:
+    """Refuse a header that repeats the name of a column that is read, or has both "Betrag" and "Net pay", say."""
     names = [name.strip().lower() for name in columns.names]
     for name, place in columns.places.items():
         is_chosen_by_number = str(options.layout.map.get(name, "")).removeprefix("-").isdecimal()
@@ -443,6 +470,7 @@ def missing_columns_error(columns: ColumnMapping, options: PayOptions) -> Config
 
 
 def listed_names(columns: ColumnMapping) -> str:
+    """Return the header's first names, shortened for a message."""
     return ", ".join(name.strip()[:40] for name in columns.names[:20])
 
 
@@ -455,28 +483,30 @@ def is_statement_column(name: str) -> bool:
 
 
 def _not_ignored(columns: ColumnMapping, options: PayOptions) -> list[str]:
+    """Return the names of the columns that are neither read nor named by --ignore."""
     return [name for name in columns.unused if column_key(name) not in map(column_key, options.layout.ignore)]
 
 
 @dataclass(frozen=True, slots=True)
 class UnknownColumn:
-    """A column whose name stops the file. It may be misspelt, as `pendng` is, and have values that matter."""
+    """A column for whose name the file is refused. It may be misspelt, as `pendng` is, and have values that matter."""
 
     name: str
     # The column of raftpay for which other programs use this name, or None.
     alias_of: str | None
     # The absent column of raftpay that has a similar name, or None.
     similar: str | None
-    # Whether it is accepted with any --map, if there is no --ignore. Its cells are still inspected then.
+    # Whether the file would be accepted despite this column if the user gave any --map. That is never so with --ignore,
+    # or for a name that looks misspelt or like "due date". unused_columns.py still inspects the column's cells.
     is_waived_by_map: bool
 
 
 def unknown_columns(columns: ColumnMapping, options: PayOptions) -> list[UnknownColumn]:
-    """Return the columns that stop the file under these options."""
+    """Return the columns for whose names the file must be refused under these options."""
     layout = options.layout
     if options.may_ignore_columns or layout.ignore_columns:
         return []
-    known = _known(columns.form)
+    known = _own_column_names(columns.form)
     absent = [name for name in known if name not in columns.places]
     unknown = []
     for name in _not_ignored(columns, options):
@@ -495,6 +525,7 @@ def unknown_columns(columns: ColumnMapping, options: PayOptions) -> list[Unknown
 
 
 def _column_with_alias(key: str, known: Sequence[str], options: PayOptions) -> str | None:
+    """Return raftpay's column for another program's name, such as "reference" for "memo", or None."""
     for name, aliases in _aliases(options).items():
         if key in aliases and name in known:
             return name
@@ -502,7 +533,7 @@ def _column_with_alias(key: str, known: Sequence[str], options: PayOptions) -> s
 
 
 def map_effects(columns: ColumnMapping, options: PayOptions, name: str) -> str:
-    """Return what else `--map name=…` would let through, to continue a message that suggests it, or ""."""
+    """Return warnings about the side effects of `--map name=…`, or "". They continue a message that suggests it."""
     effects = ""
     if waived := [column.name for column in unknown_columns(columns, options) if column.is_waived_by_map]:
         effects += f". With --map, these columns are ignored unless you map them: {quoted(waived)}"

@@ -3,12 +3,16 @@
 A header is followed by sectors of equal size. The allocation table (FAT) gives the successor of each sector, so a chain
 of sectors forms a stream. A directory names the streams. Short streams are packed into one "mini stream", which has
 smaller sectors and a table of its own.
+
+For example, if a stream starts at sector 3, and the FAT has 7 at index 3 and an end marker at index 7, the stream
+consists of the sectors 3 and 7. workbook_styles.py reads the records in the stream named "Workbook".
 """
 
 from collections.abc import Sequence
 from struct import unpack_from
 from typing import Final, NamedTuple
 
+# The `struct` format of the fields of `_Header`. "30x" skips 30 bytes.
 _HEADER_LAYOUT: Final = "<30xH16xI4xII4xII"
 # The rest of the header lists the first sectors of the FAT. A chain of "DIFAT" sectors lists any further ones.
 _FAT_LIST: Final = slice(76, 512)
@@ -28,9 +32,12 @@ class _Header(NamedTuple):
 
 
 def workbook_stream(data: bytes) -> bytes:
+    """Return the workbook's stream, given the bytes of a whole xls file."""
     header = _Header(*unpack_from(_HEADER_LAYOUT, data))
     sector_bytes = 1 << header.sector_shift
-    sectors = data[sector_bytes:]
+    sectors = data[sector_bytes:]  # The header takes the room of one sector before sector 0.
+
+    # Collect the numbers of the sectors that hold the FAT. An unused entry points beyond the file, and adds no bytes.
     fat_sectors = _numbers(data[_FAT_LIST])
     difat_sector = header.difat_start
     for _ in range(min(header.difat_count, len(sectors) // sector_bytes)):
@@ -44,6 +51,7 @@ def workbook_stream(data: bytes) -> bytes:
         return _chain(sectors, sector_bytes, fat, start)
 
     directory = stream_at(header.directory_start)
+    # Maps each stream's name to its first sector and its size in bytes.
     streams = dict[str, tuple[int, int]]()
     for offset in range(0, len(directory) - _ENTRY_BYTES + 1, _ENTRY_BYTES):
         name, start, size = unpack_from(_ENTRY_LAYOUT, directory, offset)

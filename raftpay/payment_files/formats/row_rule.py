@@ -1,8 +1,16 @@
-"""The one rule that says whether a row of a table is a payment, no payment, or doubtful.
+"""The one rule that says whether a row of a table is a payment, a total, or doubtful.
 
-It applies to a row with an amount that has a word for "total", or no text at all. Any other row with an amount is a
-payment. row_looks.py finds a row's `Names` and `Label`, and totals.py the facts that depend on the other rows.
-A row that the rule takes for a payment is still doubtful if it may be a wrong total (wrong_totals.py).
+People add rows such as `Total,,,3` to their lists of payments. Such a row must not be paid, but a payment to the firm
+"Total Fuels" must be. So four `Facts` about a row are looked up in the table `_RULE`:
+
+- `Names`: which ids and accounts (*names*) does the row have? The option --set can supply an account for all rows.
+- `Label`: how does its text use a word for "total"?
+- `Sum`: does its amount add up the lines above?
+- `Place`: where does it stand?
+
+The rule applies to a row with an amount that has a word for "total", or no text at all. Any other row with an amount is
+a payment. row_looks.py finds the first two facts. totals.py finds the other two, and calls `verdict_of`. A row that the
+rule takes for a payment is still doubtful if it may be a total with a wrong amount (wrong_totals.py).
 """
 
 from enum import Enum, Flag, auto
@@ -44,7 +52,9 @@ class Sum(Flag):
 class Place(Flag):
     """Where a row stands."""
 
-    FRAMED = auto()  # The table begins or ends with a row like "Total Sales", and no grand total checks the table.
+    # The row is like "Total Sales", and so is the table's first or last row that may be paid. The table may therefore
+    # have subtotals, and no grand total at its end would reveal one that was taken for a payment.
+    FRAMED = auto()
     LAST = auto()  # The row is at the end, and no payment above has its label.
     REPEATED = auto()  # The row is directly below a payment with the same label.
     OTHER = auto()
@@ -52,9 +62,9 @@ class Place(Flag):
 
 class Verdict(Enum):
     PAYMENT = auto()
-    # The row is left out and shown. If its sum is `Sum.NONE`, the file is refused.
+    # The row is not sent, and the user is told so. If it adds up nothing (`Sum.NONE`), the file is refused.
     TOTAL = auto()
-    # The row is reported as malformed.
+    # The row may be either. It is reported as malformed, so that the user decides.
     DOUBTFUL = auto()
 
 
@@ -66,9 +76,9 @@ class Facts(NamedTuple):
 
 
 # The rule's names for sets of facts. `A | B` means either fact, and `~A` any fact but A.
-UNSENDABLE: Final = Names.ONE_MISSING | Names.MISSING
-NAMELESS: Final = Names.UNNEEDED | Names.SET_PAYEE
-JUST_TOTAL: Final = Label.EXACT | Label.AMID_TEXT
+UNSENDABLE: Final = Names.ONE_MISSING | Names.MISSING  # The row lacks something that a payment needs.
+NAMELESS: Final = Names.UNNEEDED | Names.SET_PAYEE  # The row names nobody, but --set makes it payable.
+JUST_TOTAL: Final = Label.EXACT | Label.AMID_TEXT  # Some cell says just "Total", or the like.
 ADDS_UP: Final = Sum.SEVERAL | Sum.ONE
 _ANY_NAMES: Final = ~Names(0)
 _ANY_LABEL: Final = ~Label(0)
@@ -81,6 +91,7 @@ _ANYWHERE: Final = ~Place(0)
 #     Rent,firm,ann,1
 #     Fuel,firm,ann,2
 _RULE: Final = (
+    # names              label            sum           place            verdict               example
     # A row that cannot be sent is a total, unless it may be a payment in which something was forgotten.
     (UNSENDABLE,         JUST_TOTAL,      _ANY_SUM,     _ANYWHERE,       Verdict.TOTAL),     # Total,,,3
     (UNSENDABLE,         Label.BARE,      _ANY_SUM,     Place.LAST,      Verdict.TOTAL),     # ,,,3 at the end
@@ -88,22 +99,24 @@ _RULE: Final = (
     (Names.MISSING,      Label.LOOSE,     ADDS_UP,      _ANYWHERE,       Verdict.TOTAL),     # Sales total,,,3
     (Names.ONE_MISSING,  Label.LEADING,   Sum.SEVERAL,  _ANYWHERE,       Verdict.TOTAL),     # Total Sales,firm,,3
     (UNSENDABLE,         _ANY_LABEL,      _ANY_SUM,     _ANYWHERE,       Verdict.DOUBTFUL),  # Total Sales,firm,,7
-    # Where a payment needs no names, only its label and its amount tell it from a total. In these examples, --set
-    # gives the accounts firm and ann. The first has the columns name, reference and amount, and follows only Rent.
+    # If --set supplies the accounts, only a row's label and amount tell a payment from a total. In this group, --set
+    # gives the accounts firm and ann. The next example has the columns name, reference and amount, and the only
+    # payment above it is Rent.
     (NAMELESS,           Label.AMID_TEXT, Sum.ONE,      _ANYWHERE,       Verdict.DOUBTFUL),  # Total,Rent,1
-    # This example follows a payment whose amount is malformed.
+    # The next example follows a payment whose amount is malformed.
     (NAMELESS,           JUST_TOTAL,      Sum.UNKNOWN,  _ANYWHERE,       Verdict.DOUBTFUL),  # Total,,,7
     (NAMELESS,           JUST_TOTAL,      _ANY_SUM,     _ANYWHERE,       Verdict.TOTAL),     # Total,,,3
     (Names.SET_PAYEE,    Label.LEADING,   Sum.SEVERAL,  _ANYWHERE,       Verdict.TOTAL),     # Total Sales,,,3
     (Names.SET_PAYEE,    Label.BARE,      Sum.SEVERAL,  Place.LAST,      Verdict.TOTAL),     # ,,,3 at the end
     (NAMELESS,           _ANY_LABEL,      Sum.SEVERAL,  _ANYWHERE,       Verdict.DOUBTFUL),  # Sales total,,,3
-    # This example follows only Rent.
+    # The only payment above the next example is Rent.
     (NAMELESS,           _ANY_LABEL,      ADDS_UP,      ~Place.REPEATED, Verdict.DOUBTFUL),  # Total Sales,,,1
     (NAMELESS,           _ANY_LABEL,      _ANY_SUM,     Place.LAST,      Verdict.DOUBTFUL),  # Lump sum,,,7 at the end
     (NAMELESS,           Label.LEADING,   _ANY_SUM,     Place.FRAMED,    Verdict.DOUBTFUL),  # Total Gas,,,7 at the top
-    # A row with names is never left out, but a spreadsheet may have filled them in for a total.
+    # A row with an id or account is never skipped as a total. But it can be doubtful, because a spreadsheet may have
+    # filled those cells in for a total.
     (Names.SAME_ACCOUNT, _ANY_LABEL,      ADDS_UP,      ~Place.REPEATED, Verdict.DOUBTFUL),  # Total,firm,ann,3
-    # This example has the columns id, credit_account and amount. The next two have id, reference and amount.
+    # The next example has the columns id, credit_account and amount. The two after it have id, reference and amount.
     (Names.SAME_ACCOUNT, Label.EXACT,     _ANY_SUM,     Place.LAST,      Verdict.DOUBTFUL),  # p3,Total,7 at the end
     (Names.ID,           JUST_TOTAL,      ADDS_UP,      ~Place.REPEATED, Verdict.DOUBTFUL),  # p3,Total,3
     (Names.ID,           _ANY_LABEL,      Sum.SEVERAL,  ~Place.REPEATED, Verdict.DOUBTFUL),  # p3,Sales total,3

@@ -1,4 +1,12 @@
-"""Defines `LineSource`, the interface through which every file format hands its lines to the rest of `raftpay pay`."""
+"""Defines `LineSource`, the interface through which every file format hands its lines to the rest of `raftpay pay`.
+
+A *line* is one payment or account. A table may also have rows that only add up other rows. Such a *total* is left out.
+The rules for recognising totals have changed between releases, so a source also reports the rows on which releases may
+disagree. `pay` needs those to recognise a file that another release has paid.
+
+If a file gives no ids, `pay` generates them from the line numbers. A *form* (forms.py) validates the fields of a line,
+and turns them into a transfer or an account.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator, Sequence
@@ -24,11 +32,13 @@ class LineSource(ABC):
     shift = 0
     # Whether release 0.2.0's parser (`legacy_reading`) may read some line differently. Known only after `read`.
     is_read_differently = False
-    # The line numbers of the rows that are not sent because they are totals or may be.
+    # The line numbers of the rows that are not sent because they are totals, or may be totals.
     left_out: Collection[int] = ()
-    # The part of `left_out` that is left out only because it may be a wrong total. Release 0.10.0 paid these rows.
+    # The part of `left_out` that reads like a payment, but may be a total with a wrong amount, such as "Total payments
+    # 650" below 500 and 50. Release 0.10.0 paid these rows.
     suspects: Collection[int] = ()
-    # The payments with the label of the payment above. Release 0.11.0 took some of them for wrong totals.
+    # The line numbers of payments that are worded like the payment above, such as a second invoice of the firm "Total
+    # Energies". Release 0.11.0 took some of them for totals with a wrong amount.
     further_invoices: Collection[int] = ()
     # The number of totals and notes below the header.
     skipped_count = 0
@@ -59,7 +69,7 @@ class LineSource(ABC):
         return None
 
     def widest_reading(self) -> "LineSource":
-        """Return a reader that takes no row for a total."""
+        """Return a reader of the same file that also yields the rows that this reader leaves out."""
         return self
 
     def mark_paid(self, lines: Collection[int]) -> None:
@@ -75,6 +85,7 @@ class LineSource(ABC):
         return self.copy.file.tell()
 
     def batches(self, form: Form) -> Iterator[LineBatch]:
+        """Read the whole file, and yield its valid and its rejected lines in batches that are numbered from 1."""
         lines = self.read(form)
         for number in count(1):
             batch = LineBatch(number)

@@ -3,6 +3,18 @@
 Conventions such as the decimal separator are detected from the whole file. Each row is then converted to raftpay's
 documented format, which forms.py validates. If there is any doubt about an amount, or a payment could be lost, the line
 is reported as malformed or the file is refused.
+
+The constructor of `TableSource` examines the whole table:
+
+1. columns.py finds the header. Rows above the header are *titles*.
+2. amounts.py *surveys* all rows, to learn how amounts are written.
+3. totals.py gives its *verdicts*. Totals and notes are skipped. A *doubtful* row, which may be either a total or a
+   payment, is reported as malformed.
+4. table_checks.py and unused_columns.py may refuse the file.
+
+`read` then converts one row at a time. Under the header `Payer;Payee;Betrag (EUR)`, the row `firm;ann;1.234,50` becomes
+debit_account firm, credit_account ann, amount 1234.50 and currency EUR. In this module, a row's `cells` are a list in
+the file's order, and its `fields` are a dict by raftpay's names for the columns.
 """
 
 import copy as copying
@@ -40,17 +52,23 @@ from raftpay.payment_files.options import Noun, PayOptions
 from raftpay.payment_files.spool import FileCopy
 
 _SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
-_SETTINGS: Final = frozenset(("code", "pending", "timeout_s", "flags", "overdraft_limit"))
+# The optional columns that say how a payment or an account is to be treated.
+_SETTING_COLUMNS: Final = frozenset(("code", "pending", "timeout_s", "flags", "overdraft_limit"))
+# Matches a cell such as ="00123", which makes a spreadsheet keep the leading zeros.
 _TEXT_FORMULA: Final = re.compile(r'="([^"]*)"')
-# Only a row that contains one of these characters needs its cells checked for spreadsheet escapes and damage.
-_SUSPECT: Final = re.compile("['\"\r\n+]").search
+# Only a row that contains one of these characters needs `_unescape`: the cell may be escaped ('=x or ="007"), span
+# several lines, or be a long number that a spreadsheet has rounded (1.23457E+15).
+_MAY_NEED_UNESCAPING: Final = re.compile("['\"\r\n+]").search
+# Matches an amount with a point and exactly two decimals, such as 12.30.
 _CENTS: Final = re.compile(r"[0-9]+\.[0-9][0-9]").fullmatch
 
 
 def open_text(copy: FileCopy, options: PayOptions) -> "TableSource":
     """Open a text file as a table, detecting its encoding and separator. Raises ConfigError if it is unusable."""
     encoding = options.layout.encoding or encoding_of(copy.file, str(options.path))
-    return TableSource(copy, options, [CsvReader(copy.file, str(options.path), encoding, each) for each in _SEPARATORS])
+    return TableSource(
+        copy, options, [CsvReader(copy.file, str(options.path), encoding, separator) for separator in _SEPARATORS]
+    )
 
 
 class TableSource(LineSource):
@@ -65,24 +83,25 @@ class TableSource(LineSource):
         check_header(columns, options)
         self._key = KeyColumns(columns, options) if options.layout.key_columns else None
         # The reader of a text file, or None for a workbook.
-        self._text = columns.rows if isinstance(columns.rows, CsvReader) else None
+        self._csv = columns.rows if isinstance(columns.rows, CsvReader) else None
         # Whether cells are taken as they are, without any conversion. Only `legacy_reading` does that.
         self._is_legacy = False
         # The line that `read` has reached.
         self._line = 0
 
         survey = self._survey = TableSurvey(columns, self._rows())
-        self._amounts = AmountReader(columns, survey, options, self._text.separator if self._text else "")
+        self._amounts = AmountReader(columns, survey, options, self._csv.separator if self._csv else "")
         verdicts = self._verdicts = RowJudge(columns, survey, self._amounts).judge(self._rows())
         self.disputed = list(verdicts.disputed.values())
         check_unused_names(columns, self._data_rows(), options)
         # Only the column for the currency can still be missing.
         if columns.missing and not self._is_currency_implied:
             raise missing_columns_error(columns, options)
-        self._identify()
+        self._set_identity()
 
         checks = TableChecks(columns, survey, self._amounts, options)
         checks.check_titles()
+        # A file that ends in a total has not been cut off inside a payment.
         if survey.last.line not in verdicts.totals:
             checks.check_end()
         checks.check_units()
@@ -93,10 +112,10 @@ class TableSource(LineSource):
         self.understood += self._describe_columns()
         self._publish_verdicts()
 
-    def _identify(self) -> None:
+    def _set_identity(self) -> None:
         """Set the attributes from which the ids of the file and of its payments are made."""
         columns = self._columns
-        meaning = self.options.layout.meaning
+        layout_options = self.options.layout.meaning
         id_at = columns.places.get("id")
         # Drop an empty column of ids if it has another program's name, such as PayPal's optional "Reference ID".
         may_lack_ids = "id" not in columns.form.required and not self._survey.has_ids
@@ -104,18 +123,20 @@ class TableSource(LineSource):
             del columns.places["id"]
         self.has_ids = "id" in columns.places
         self.shift = int(columns.line == 0)
-        self.lines = max(self.copy.lines if self._text else 0, self._survey.last.line) + self.shift
-        if meaning:
-            self.content = digest(self.copy.content + meaning)
+        self.lines = max(self.copy.lines if self._csv else 0, self._survey.last.line) + self.shift
+        # Under other options, such as --map or --set, the same bytes are other payments.
+        if layout_options:
+            self.content = digest(self.copy.content + layout_options)
         if self._key:
             self._use_key(self._key)
-        self.is_read_differently = bool(meaning) or any(map(is_metadata_column, columns.places))
+        self.is_read_differently = bool(layout_options) or any(map(is_metadata_column, columns.places))
         if self.copy.is_pipe:
             # A pipe has no file name, so derive one from its first data row. A later, longer copy gets the same name.
             first_row = next(self._rows(), self._survey.last)
             self.name = "pipe-" + digest(ascii(first_row.fields))[:8]
 
     def _use_key(self, key: KeyColumns) -> None:
+        """Take the payments' ids from the columns of --key. Raises ConfigError if the table has ids of its own."""
         if self.has_ids:
             raise ConfigError(
                 f"{self.options.path} has a column of ids, which identify its payments already. Leave out --key. "
@@ -123,10 +144,11 @@ class TableSource(LineSource):
             )
         self.has_ids = True
         self.key_names = key.names
-        # The same bytes are other payments under another --run name or key.
+        # Under another --run name or key, the same bytes are other payments.
         self.content = digest(ascii([self.content, self.options.run, *key.names]))
 
     def _publish_verdicts(self) -> None:
+        """Copy the verdicts into the attributes that `LineSource` defines, and describe them for the user."""
         verdicts = self._verdicts
         self.left_out = {*verdicts.totals, *verdicts.doubtful}
         self.suspects = verdicts.suspects
@@ -152,7 +174,8 @@ class TableSource(LineSource):
 
     def legacy_reading(self) -> LineSource | None:
         columns = self._columns
-        text = self._text
+        text = self._csv
+        # Releases up to 0.2.0 read only comma-separated text, with raftpay's own column names in its first row.
         if self._key or text is None:
             return None
         if text.separator != "," or text.encoding.upper().startswith(("UTF-16", "UTF-32")):
@@ -164,12 +187,12 @@ class TableSource(LineSource):
         places = {name: place for place, name in enumerate(names) if name in known}
         if ("id" in places) != self.has_ids:
             return None
-        before = copying.copy(self)
-        before._is_legacy = True
-        before._text = CsvReader(text.file, text.name, is_plain=True)
-        before._columns = ColumnMapping(before._text, columns.form, columns.line, columns.names, places=places)
-        before._verdicts = RowVerdicts()
-        return before
+        legacy = copying.copy(self)
+        legacy._is_legacy = True
+        legacy._csv = CsvReader(text.file, text.name, is_plain=True)
+        legacy._columns = ColumnMapping(legacy._csv, columns.form, columns.line, columns.names, places=places)
+        legacy._verdicts = RowVerdicts()
+        return legacy
 
     def widest_reading(self) -> LineSource:
         widest = copying.copy(self)
@@ -182,12 +205,15 @@ class TableSource(LineSource):
         return fingerprint_rows(rows, columns.places, columns.values | {"unit": columns.unit})
 
     def position(self) -> int:
-        return super().position() if self._text else self.copy.size * self._line // max(self.lines, 1)
+        # A workbook's rows have no offsets in the file, so its position is estimated from the line number.
+        return super().position() if self._csv else self.copy.size * self._line // max(self.lines, 1)
 
     def _rows(self) -> Iterator[TableRow]:
+        """Iterate over all rows below the header, from the start."""
         return dropwhile(lambda record: record.line <= self._columns.line, self._columns.rows)
 
     def _data_rows(self) -> Iterator[TableRow]:
+        """Iterate over the rows below the header, except totals and notes."""
         skipped = self._verdicts.skipped
         return (row for row in self._rows() if row.line not in skipped)
 
@@ -211,12 +237,12 @@ class TableSource(LineSource):
                 if problem or len(cells) != width or nameless:
                     cells = self._fit_to_header(cells, problem, nameless)
                 fields = {name: cells[place] for name, place in places}
-                if not self._text:
+                if not self._csv:
                     fields = {name: text_of(name, cell, is_amount=name == amount) for name, cell in fields.items()}
-                if _SUSPECT("".join(cells)):
+                if _MAY_NEED_UNESCAPING("".join(cells)):
                     self._unescape(fields, cells)
                 # For speed, skip the conversion if the row is already in raftpay's format, as most rows are.
-                if not (may_skip_conversion and _CENTS(fields.get(amount, "")) and self._is_documented(fields)):
+                if not (may_skip_conversion and _CENTS(fields.get(amount, "")) and self._is_in_own_format(fields)):
                     self._normalise(fields, cells)
                 if self._key:
                     fields["id"] = self._key.take_id(fields)
@@ -229,29 +255,33 @@ class TableSource(LineSource):
                 reason = "; ".join(filter(None, (error.reason, doubtful.get(line))))
                 given_id = fields.get("id", "").strip()[:64]
                 yield line, Rejection(line, given_id, error.result, error.iso_reason, reason)
-        self.is_read_differently |= self._text is not None and self._text.has_padded_quotes
+        self.is_read_differently |= self._csv is not None and self._csv.has_padded_quotes
 
     @property
     def _may_skip_conversion(self) -> bool:
         """Whether a row needs no conversion if its own cells are in raftpay's format."""
-        if self._text is None or not self._amounts.is_plain:
+        if self._csv is None or not self._amounts.is_plain:
             return False
         return not self._columns.values and "source_currency" not in self._columns.places
 
     @staticmethod
-    def _is_documented(fields: dict[str, str]) -> bool:
-        """Return whether a row has a currency with cents, and its accounts and numbers are in raftpay's format."""
+    def _is_in_own_format(fields: dict[str, str]) -> bool:
+        """Return whether a row has a currency with cents, and no account like "DE89 3704 …" or number like 7.0."""
         is_spaced = " " in fields.get("debit_account", " ") or " " in fields.get("credit_account", " ")
         is_float = "." in fields.get("code", "") or "." in fields.get("timeout_s", "")
         return money.EXPONENTS.get(fields.get("currency", "")) == 2 and not (is_spaced or is_float)
 
     def _fit_to_header(self, cells: list[str], problem: str, nameless: list[int]) -> list[str]:
-        """Pad a row to the header's width. Raises LineError if its length could mean a lost or misplaced value."""
+        """Pad a row to the header's width. Raises LineError if its length could mean a lost or misplaced value.
+
+        `problem` is the CSV reader's complaint about the row, or "". `nameless` has the indexes of the columns without
+        a heading, which must be empty.
+        """
         if problem:
             raise malformed(problem)
         width = len(self._columns.names)
         if len(cells) > width and not self._may_trim(cells):
-            separator = self._text.separator if self._text else ","
+            separator = self._csv.separator if self._csv else ","
             shown = "a comma" if separator == "," else repr(separator)
             raise malformed(
                 f"it has {len(cells)} fields, the header has {width}: put a field that has {shown} in double quotes"
@@ -265,12 +295,12 @@ class TableSource(LineSource):
         return cells
 
     def _may_trim(self, cells: list[str]) -> bool:
-        """Return whether the cells beyond the header's width may be ignored."""
+        """Return whether the cells beyond the header's width may be ignored, as in `firm,ann,5.00,EUR,,`."""
         columns = self._columns
         if self._is_legacy or "".join(cells[len(columns.names) :]).strip():
             return False
         # If only some rows are too long, an unquoted separator may have shifted text into columns such as `code`.
-        return len(self._survey.widths) <= 1 or _SETTINGS.isdisjoint(columns.places)
+        return len(self._survey.widths) <= 1 or _SETTING_COLUMNS.isdisjoint(columns.places)
 
     def _may_pad(self, cells: list[str]) -> bool:
         """Return whether the cells that a short row lacks may be taken as empty."""
@@ -278,6 +308,7 @@ class TableSource(LineSource):
             return False
         columns = self._columns
         omitted = {name for name, place in columns.places.items() if place >= len(cells)}
+        # Without a header (line 0), the columns are only assumed, so a short row contradicts nothing.
         if omitted & {*columns.form.required, "id", MINOR} and columns.line > 0:
             return False
         # A short row that ends in "true" probably lacks an earlier cell. Padding it could turn a hold into a payment.
@@ -291,7 +322,7 @@ class TableSource(LineSource):
     def _unescape(self, fields: dict[str, str], cells: list[str]) -> None:
         """Remove the escapes that mark a cell as text. Raises LineError for a cell that a spreadsheet has damaged."""
         for cell in cells:
-            if self._text and re.search("[\r\n]", cell) and self._has_payment(cell, self._text.separator):
+            if self._csv and re.search("[\r\n]", cell) and self._has_swallowed_line(cell, self._csv.separator):
                 raise malformed(
                     'a quote (") opens here and closes on a later line, so that a whole line has become part of one '
                     "field. If the quotes are ditto marks, write the text out"
@@ -307,8 +338,12 @@ class TableSource(LineSource):
                 fields[name] = formula[1] if formula else csv_writer.unescape_cell(cell)
                 self.is_read_differently |= fields[name] != cell
 
-    def _has_payment(self, cell: str, separator: str) -> bool:
-        """Return whether a quoted cell of several lines seems to contain a whole line of the table."""
+    def _has_swallowed_line(self, cell: str, separator: str) -> bool:
+        """Return whether a quoted cell of several lines seems to contain a whole line of the table.
+
+        This happens with ditto marks. If two consecutive lines have just " as their reference, CSV reads all that
+        stands between the two marks as one cell.
+        """
         places = self._columns.places
         pieces = re.split(f"[\r\n{separator}]", cell)
         needed = sum(name in places for name in (*self._columns.form.required, MINOR))
@@ -323,22 +358,23 @@ class TableSource(LineSource):
     def _normalise(self, fields: dict[str, str], cells: list[str]) -> None:
         """Convert a row's fields, in place, to the documented format that forms.py expects."""
         columns = self._columns
-        cell = fields.get(columns.amount, "")
+        amount_cell = fields.get(columns.amount, "")
         if not self._is_legacy:
             self._tidy(fields)
-            self._fill_in(fields, cell)
+            self._fill_in(fields, amount_cell)
+        # An unquoted 1,234.50 arrives as the cells "1" and "234.50", so the cell after the amount is checked too.
         next_place = columns.places.get(columns.amount, len(cells)) + 1
         currency = fields["currency"].strip()
         try:
             if next_place < len(cells):
-                next_column = next((name for name, at in columns.places.items() if at == next_place), "")
-                self._amounts.check_whole(cell.strip(), cells[next_place], next_column, currency)
-            if cell.strip() and not self._is_legacy:
-                cell = self._amounts.plain(cell, currency)
+                next_column = next((name for name, place in columns.places.items() if place == next_place), "")
+                self._amounts.check_whole(amount_cell.strip(), cells[next_place], next_column, currency)
+            if amount_cell.strip() and not self._is_legacy:
+                amount_cell = self._amounts.plain(amount_cell, currency)
         except money.AmountError as error:
             result = "overdraft_limit_invalid" if columns.amount == "overdraft_limit" else "amount_invalid"
             raise LineError(result, "AM12", f"{columns.amount}: {error}") from error
-        fields["amount" if columns.amount == MINOR else columns.amount] = cell
+        fields["amount" if columns.amount == MINOR else columns.amount] = amount_cell
 
     def _tidy(self, fields: dict[str, str]) -> None:
         """Undo the ways in which people and programs commonly write a value differently."""
@@ -350,6 +386,7 @@ class TableSource(LineSource):
             fields["reference"] = reference.strip()
             self.is_read_differently = True
         for name in ID_COLUMNS:
+            # "DE89 3704 0044 0532 0130 00" becomes "DE89370400440532013000".
             if IBAN.fullmatch(fields.get(name, "").strip()):
                 fields[name] = fields[name].replace(" ", "")
         for name in ("code", "timeout_s"):
@@ -367,21 +404,23 @@ class TableSource(LineSource):
                 raise malformed(f"{name} is {fields[name].strip()[:64]!r}, but --set says {value!r}")
             fields[name] = value
         if "currency" not in fields:
-            found = notation.split_amount(amount)
-            unit = self._columns.unit or (found.unit if found else "")
+            written = notation.split_amount(amount)
+            unit = self._columns.unit or (written.unit if written else "")
             fields["currency"] = "CNY" if self._is_yuan else notation.currency_code(unit.lower())
             if fields["currency"] not in money.EXPONENTS:
                 raise malformed(
                     f"{amount[:40]!r} does not say which currency it is in: give --set currency=CODE for all lines"
                 )
-        source = notation.currency_code(fields.get("source_currency", ""))
-        if source not in ("", fields["currency"]):
-            raise malformed(f"it asks for an exchange from {source[:12]} to {fields['currency'][:12]}: pay makes none")
+        source_currency = notation.currency_code(fields.get("source_currency", ""))
+        if source_currency not in ("", fields["currency"]):
+            raise malformed(
+                f"it asks for an exchange from {source_currency[:12]} to {fields['currency'][:12]}: pay makes none"
+            )
 
     def _describe_format(self) -> Iterator[str]:
         """Yield phrases that tell the user how the file was read."""
-        if self._text:
-            yield f"{self._text.encoding}, separated by {_SEPARATORS[self._text.separator]}"
+        if self._csv:
+            yield f"{self._csv.encoding}, separated by {_SEPARATORS[self._csv.separator]}"
         if self._amounts.mark:
             yield f"decimal {notation.MARKS[self._amounts.mark]}"
         if not self._columns.line:

@@ -2,6 +2,9 @@
 
 Each doubt could change what is paid: a payment above the header would be skipped, a truncated last line could have a
 smaller amount, and cents could be taken for euros.
+
+A *title* is a row above the header, such as "Payroll June". The *survey* (amounts.py) has what one pass over all rows
+has found, for example the last row and how amounts are written.
 """
 
 import re
@@ -19,8 +22,9 @@ ID_COLUMNS: Final = ("id", "debit_account", "credit_account")
 # Matches an IBAN or a card number that is written in groups of four.
 IBAN: Final = re.compile(r"[A-Z]{2}[0-9]{2}( [A-Z0-9]{4}){2,7}( [A-Z0-9]{1,3})?|[0-9]{4}( [0-9]{4}){3}( [0-9]{1,3})?")
 _LIKE_A_LINE: Final = "looks like a line of the table: move it below. If it is a title, end its text with a colon"
-# As in "Created:" and "Batch no".
+# A cell with one of these endings is a caption, as "Created:" and "Batch no" are.
 _CAPTION_ENDS: Final = (":", " no", " no.", " number")
+# Matches the years from 2010 to 2049.
 _YEAR: Final = re.compile("20[1-4][0-9]").fullmatch
 
 
@@ -43,8 +47,10 @@ class TableChecks:
                 )
 
     def _is_title(self, cells: list[str]) -> bool:
+        """Return whether a row above the header may be skipped, because it does not look like a payment or account."""
         columns = self._columns
         fields = {name: cell_at(cells, place).strip() for name, place in columns.places.items()}
+        # A row like `Payroll June,,,` leaves a required column empty.
         if any(fields.get(name) == "" for name in (*columns.form.required, MINOR)):
             return True
         if any(cell.strip().endswith(_CAPTION_ENDS) for cell in cells):
@@ -54,21 +60,25 @@ class TableChecks:
             return not (notation.split_amount(currency) or notation.currencies_of(currency))
         amount = fields[columns.amount]
         if not notation.split_amount(amount):
-            # A payment whose amount and currency are swapped is no title.
+            # A row without an amount is a title, unless its amount and currency are swapped: `firm,ann,EUR,5.00`.
             return not (notation.currencies_of(amount) and any(map(notation.split_amount, cells)))
         return self._is_title_with_number(fields, amount)
 
     def _is_title_with_number(self, fields: dict[str, str], amount: str) -> bool:
         """Return whether a row with a number in the amount's column is a title, as "Payroll June,2026" is."""
         ids = [fields.get(name, "") for name in ID_COLUMNS]
+        # An id or account has no spaces, so "Payroll June" in such a column is a phrase.
         has_phrase = any(" " in text and not IBAN.fullmatch(text) for text in ids)
+        # 2026 is taken for a year only if no amount in the table is written as a whole number.
         is_year = bool(_YEAR(amount)) and not self._survey.has_whole_amounts
+        # A payee may be written as a phrase too, such as "Ann Smith". With a column for payees, both signs are needed.
         if "credit_account" in fields:
             return has_phrase and is_year
         return has_phrase or is_year
 
     def check_end(self) -> None:
         """Refuse a file that may be truncated: it has no final line break, and its last field may be cut short."""
+        # `tail` is the file's last character, or "" if the file ends with a line break.
         line, cells, _, tail = self._survey.last
         if not tail or self._options.layout.complete or self._options.is_lenient:
             return
@@ -80,7 +90,10 @@ class TableChecks:
             )
 
     def _is_last_cell_whole(self, cells: list[str]) -> bool:
-        """Return whether the last cell is not read, or has a value that cannot be the beginning of a longer one."""
+        """Return whether the last cell is not read, or has a value that cannot be the beginning of a longer one.
+
+        "EUR", "true" and 12.50 are whole. 12.5 may have been 12.55, and the account "ann" may have been "anna".
+        """
         column = next((name for name, place in self._columns.places.items() if place == len(cells) - 1), None)
         last = cells[-1].strip()
         if column == "currency":
@@ -94,8 +107,9 @@ class TableChecks:
     def _has_all_decimals(self, cells: list[str]) -> bool:
         """Return whether the last cell ends in two decimals, with the same decimal mark as the other amounts."""
         mark = self._amounts.mark
-        place = self._columns.places.get("currency")
-        currency = self._columns.values.get("currency", "") if place is None else cell_at(cells, place)
+        currency_at = self._columns.places.get("currency")
+        currency = self._columns.values.get("currency", "") if currency_at is None else cell_at(cells, currency_at)
+        # The count of the mark includes this cell, so more than 1 means that another amount has the same mark.
         is_cents = self._amounts.places(notation.currency_code(currency)) == 2 and self._survey.marks[mark] > 1
         return is_cents and re.search(rf"[{mark}][0-9]{{2}}$", cells[-1].strip()) is not None
 

@@ -1,10 +1,10 @@
-"""Refuses a table because of a column that is not read, so that no line is paid against what such a column says.
+"""Refuses a table if a column that `pay` does not read suggests that some line should not be paid as it stands.
 
 There are two reasons for a refusal:
 
 1. The header has a name that raftpay does not know, and which may be a typing error (`check_unused_names`).
-2. A cell is a *warning sign*, such as "cancelled" or a date in the future (`check_unused_cells`). `_UnusedColumn` lists
-   the kinds of sign.
+2. A cell is a *warning sign* (`check_unused_cells`): a word such as "cancelled", a pay date in the future, another
+   currency or account than all lines are paid with, or a status that differs from the first line's.
 
 Only --ignore and --ignore-columns turn the search for such signs off. So a refusal that suggests one of them first
 reads the whole table, and names every sign that the option would let through.
@@ -34,15 +34,17 @@ from raftpay.payment_files.formats.columns import (
 from raftpay.payment_files.formats.csv_reader import TableRow, cell_at
 from raftpay.payment_files.options import Noun, PayOptions, due_clock, machine_clock
 
-# PAY_DAY_COLUMN matches the names of columns that may contain a payment date. STATUS_COLUMN matches the names of
-# columns whose values may exclude some lines from payment, such as "status" or "paid".
+# The patterns for names expect a name after `column_key`: in lower case, without spaces or punctuation. This one finds
+# columns that may contain a payment date, such as "Date", "Pay date" or "Valuta".
 PAY_DAY_COLUMN: Final = re.compile(
     "^(date|datum|fecha|日期)$|pay|value|valuta|transfer|zahl|ueberweis|paiement|付款|发放"
 )
+# Finds columns whose values may exclude some lines from payment, such as "Status", "Paid" or "Debit/Credit".
 STATUS_COLUMN: Final = re.compile(
     "status|statut|estado|状态|sollhaben|debitcredit|creditdebit|借贷|收支|direction|richtung|approved$|freigabe$|freigegeben$"
     "|^(sh|dc|drcr|crdr|pay|paid|bezahlt|done|erledigt|hold|onhold|skip|blocked|gesperrt|cancell?ed|storno|storniert)$"
 )
+# A cell with just one of these texts is a warning sign in any column that is searched.
 NOT_TO_PAY: Final = frozenset(
     [
         "paid",
@@ -76,7 +78,8 @@ NOT_TO_PAY: Final = frozenset(
 _SHOWN_MAX: Final = 10
 # Matches a date such as 2026-03-02, 2. 3. 26 or 03/02/2026. The groups are a number, a separator and two more numbers.
 _DATE: Final = re.compile(r"([0-9]{1,4})([-./年]) ?([0-9]{1,2})[-./月] ?([0-9]{1,4})").match
-_NAMES_ACCOUNT: Final = re.compile("account|iban|konto|compte|账").search
+# Finds columns that hold account ids, such as "Payer IBAN", as opposed to "Payer", which may hold people's names.
+_ACCOUNT_COLUMN: Final = re.compile("account|iban|konto|compte|账").search
 
 
 @dataclass(slots=True)
@@ -130,7 +133,7 @@ def check_unused_names(columns: ColumnMapping, rows: Iterable[TableRow], options
         names = (_with_suggestion(other.name, other.similar) for other in others)
         parts.append(f"Also unknown: {', '.join(names)}")
     if signs := _find_signs(columns, rows, options):
-        parts.append(f"Lines are paid whatever an ignored column says, and {_described(signs)}")
+        parts.append(f"Lines are paid whatever an ignored column says, and {_describe_signs(signs)}")
     if first.alias_of:
         option = shlex.quote(f"{first.alias_of}={first.name}")
         parts.append(f"To use {first.name[:40]!r}: --map {option}{map_effects(columns, options, first.alias_of)}")
@@ -150,16 +153,16 @@ def check_unused_cells(columns: ColumnMapping, rows: Iterable[TableRow], options
         return
     cells = signs[first]
     has_others = len(signs) > 1 or cells.count > 1
-    everything = f"In all, {_described(signs)}. " if has_others else ""
+    overview = f"In all, {_describe_signs(signs)}. " if has_others else ""
     raise ConfigError(
         f"{options.path}, line {cells.lines[0]}: the column {first.column[:40]!r} is not read, and has "
-        f"{cells.values[0][:40]!r}{first.objection}. Nothing was sent. {everything}Move the lines that are not to be "
+        f"{cells.values[0][:40]!r}{first.objection}. Nothing was sent. {overview}Move the lines that are not to be "
         "paid now to another file, or use the column with --map. To pay them whatever that column says: "
         f"--ignore {shlex.quote(first.column)}"
     )
 
 
-def _described(signs: dict[_Sign, _Cells]) -> str:
+def _describe_signs(signs: dict[_Sign, _Cells]) -> str:
     return "; ".join(f"{sign.column[:40]!r} has {cells}{sign.objection or ''}" for sign, cells in signs.items())
 
 
@@ -200,9 +203,10 @@ class _UnusedColumn:
         self._has_pay_days = bool(PAY_DAY_COLUMN.search(key))
         # The currency of all lines, if the table has no column for it.
         self._currency = "" if "currency" in columns.places else columns.values.get("currency", columns.unit)
-        # If the column is about a party whose account --set gives, it has either account ids or, say, people's names.
+        # With --set debit_account=firm, a column "Payer IBAN" must say firm. A column "Payer" may have a person's name
+        # instead, so it must only be the same in all lines.
         set_account = _account_set_for(key, columns)
-        self._expected_account = set_account if _NAMES_ACCOUNT(key) else None
+        self._expected_account = set_account if _ACCOUNT_COLUMN(key) else None
         self._must_be_uniform = set_account is not None or bool(STATUS_COLUMN.search(key))
         # The column's first cell and the objection to it. Most cells repeat that cell, and need no new judgement.
         self._first: str | None = None
@@ -219,6 +223,7 @@ class _UnusedColumn:
         return self._first_objection
 
     def _judge(self, cell: str, first: str) -> str | None:
+        """Return the objection to a cell, or None. `first` is the column's cell in the first line."""
         if cell.casefold() in NOT_TO_PAY:
             return ", which speaks against paying the line"
         if self._has_pay_days and _is_future_date(cell, self._today):
@@ -234,7 +239,7 @@ class _UnusedColumn:
 
 
 def _account_set_for(key: str, columns: ColumnMapping) -> str | None:
-    """Return the account that --set gives for the party that a column with this normalised name is about, if any."""
+    """Return the account that --set gives for the payer or payee, if `key` is a name for that party's column."""
     for name, value in columns.values.items():
         if name.endswith("_account") and key in PAYMENT_ALIASES.get(name, ()):
             return value
@@ -253,15 +258,16 @@ def _is_future_date(cell: str, today: datetime.date) -> bool:
 
 def _date_readings(cell: str) -> list[tuple[int, int, int]]:
     """Return each (year, month, day) that the cell may mean."""
-    found = _DATE(cell)
-    if found is None:
+    match = _DATE(cell)
+    if match is None:
         return []
-    first, second, third = int(found[1]), int(found[3]), int(found[4])
+    first, second, third = int(match[1]), int(match[3]), int(match[4])
+    # The year comes first, as in 2026-03-02.
     if first > 31:
         readings = [(first, second, third)]
     else:
         year = third + 2000 if third < 100 else third
         readings = [(year, second, first)]
-        if found[2] == "/":
+        if match[2] == "/":
             readings.append((year, first, second))  # Americans write the month first.
     return [(year, month, day) for year, month, day in readings if month <= 12]

@@ -1,6 +1,9 @@
 """Reads a workbook (xlsx, xlsb, xls or ods) as a table: chooses the sheet, and refuses hidden rows and columns.
 
 workbook_process.py parses the workbook into a temporary file, in a separate process with limited memory and time.
+
+The chosen sheet then goes to table.py, like the rows of a CSV file. Hidden rows, and hidden columns that would be read,
+are refused unless --hidden says what to do with them, because the user has not seen what they would pay.
 """
 
 import subprocess
@@ -25,8 +28,11 @@ from raftpay.payment_files.spool import FileCopy
 
 UNPACKED_BYTES_MAX: Final = 256 * 2**20
 
+# The first bytes of a zip file (xlsx, xlsb and ods), and of a compound file (xls).
 _ZIP: Final = b"PK\x03\x04"
 _OLE: Final = b"\xd0\xcf\x11\xe0"
+# Decodes a row of workbook_process.py: [line number, is hidden, cells]. A cell is its text, or [is a number, stored
+# value, shown text, problem].
 _ROW: Final = msgspec.json.Decoder(tuple[int, bool, list[str | tuple[bool, str, str, str]]])
 
 
@@ -48,7 +54,7 @@ class _Sheet:
     name: str
     is_hidden: bool = False
     hidden_columns: Sequence[int] = ()
-    # Hidden rows after this line number are left out. With None, all rows are read.
+    # With --hidden skip, the header's line number: hidden rows below it are left out. With None, all rows are read.
     skips_after: int | None = None
 
     @property
@@ -63,6 +69,7 @@ class _Sheet:
     def rows(self) -> Iterator[tuple[TableRow, bool]]:
         """Yield each non-empty row of the sheet, together with whether it is hidden."""
         position = self.start
+        # Seek each time, because all sheets share the file. A line that is no JSON array begins the next sheet.
         while self.file.seek(position) and (data := self.file.readline()).startswith(b"["):
             position += len(data)
             line, is_hidden, row = _ROW.decode(data)
@@ -73,9 +80,9 @@ class _Sheet:
 
 def open_workbook(copy: FileCopy, options: PayOptions) -> TableSource:
     """Open the sheet that --sheet names, or else the only one that has a table. Raises ConfigError."""
-    sheets = _sheets(copy, str(options.path))
+    sheets = _parse_sheets(copy, str(options.path))
     visible = {sheet.name: sheet for sheet in sheets if not sheet.is_hidden}
-    sheet = _choose(visible, options)
+    sheet = _choose_sheet(visible, options)
     columns = find_header([sheet], options)
     hidden_notes = _check_shown(sheet, columns, options) if columns.is_likely else []
     skips_after = columns.line if options.layout.hidden == "skip" else None
@@ -84,11 +91,12 @@ def open_workbook(copy: FileCopy, options: PayOptions) -> TableSource:
     table.understood.insert(0, f"workbook, sheet {sheet.name!r}{among}")
     table.understood += hidden_notes
     if others := [other.label for other in sheets if other is not sheet]:
-        table.understood.append(f"sheets not read: {_some(others)}")
+        table.understood.append(f"sheets not read: {_abridged(others)}")
     return table
 
 
-def _choose(sheets: dict[str, _Sheet], options: PayOptions) -> _Sheet:
+def _choose_sheet(sheets: dict[str, _Sheet], options: PayOptions) -> _Sheet:
+    """Return the sheet to read. Raises ConfigError if there is none, or if several have a table."""
     if wanted := options.layout.sheet:
         if wanted not in sheets:
             raise ConfigError(
@@ -100,8 +108,8 @@ def _choose(sheets: dict[str, _Sheet], options: PayOptions) -> _Sheet:
     headers = {name: find_header([sheet], options) for name, sheet in sheets.items()}
     first_table = next((columns for columns in headers.values() if columns.is_likely), None)
     if first_table is None:
-        return next(iter(sheets.values()))
-    names = [name for name, sheet in sheets.items() if headers[name].is_likely or _continues(sheet, first_table)]
+        return next(iter(sheets.values()))  # `TableSource` will say what this sheet's header lacks.
+    names = [name for name, sheet in sheets.items() if headers[name].is_likely or _continues_table(sheet, first_table)]
     if len(names) > 1:
         raise ConfigError(
             f"{options.path} has tables in the sheets {', '.join(map(repr, names))}: name one with --sheet"
@@ -109,8 +117,9 @@ def _choose(sheets: dict[str, _Sheet], options: PayOptions) -> _Sheet:
     return sheets[names[0]]
 
 
-def _continues(sheet: _Sheet, columns: ColumnMapping) -> bool:
+def _continues_table(sheet: _Sheet, columns: ColumnMapping) -> bool:
     """Return whether this sheet continues another sheet's table: it has payments in the same `columns`."""
+    # If the table lacks one of these columns, `sys.maxsize` makes every row too short.
     places = [columns.places.get(name, sys.maxsize) for name in ("credit_account", columns.amount, "currency")]
     for row in islice(sheet, TITLE_ROWS_MAX):
         if len(row.fields) <= max(places):
@@ -140,9 +149,9 @@ def _check_shown(sheet: _Sheet, columns: ColumnMapping, options: PayOptions) -> 
 
     notes = []
     if hidden_lines:
-        notes.append(f"hidden rows {'read' if choice == 'read' else 'left out'}: {_some(hidden_lines)}")
+        notes.append(f"hidden rows {'read' if choice == 'read' else 'left out'}: {_abridged(hidden_lines)}")
     if hidden_names:
-        notes.append(f"hidden columns read: {_some(hidden_names)}")
+        notes.append(f"hidden columns read: {_abridged(hidden_names)}")
     return notes
 
 
@@ -160,49 +169,56 @@ def _check_hidden_allowed(lines: list[str], names: list[str], options: PayOption
     """Raise ConfigError unless --hidden says what to do with the hidden rows `lines` and the hidden columns `names`."""
     choice = options.layout.hidden
     if lines and not choice:
-        also = f", and uses the hidden columns {_some(names)}" if names else ""
+        also = f", and uses the hidden columns {_abridged(names)}" if names else ""
         raise ConfigError(
-            f"{options.path} has rows that are hidden or filtered out: {_some(lines)}. Nothing was sent. --hidden skip "
-            f"leaves them out, and --hidden read sends them too{also}"
+            f"{options.path} has rows that are hidden or filtered out: {_abridged(lines)}. Nothing was sent. "
+            f"--hidden skip leaves them out, and --hidden read sends them too{also}"
         )
     if names and choice != "read":
-        also = f". That also sends the hidden rows: {_some(lines)}" if lines else ""
+        also = f". That also sends the hidden rows: {_abridged(lines)}" if lines else ""
         raise ConfigError(
-            f"{options.path} has hidden columns that decide what is sent: {_some(names)}. Nothing was sent. Show them, "
-            f"or give --hidden read to use all that is hidden{also}"
+            f"{options.path} has hidden columns that decide what is sent: {_abridged(names)}. Nothing was sent. "
+            f"Show them, or give --hidden read to use all that is hidden{also}"
         )
 
 
-def _some(names: Sequence[str]) -> str:
+def _abridged(names: Sequence[str]) -> str:
+    """Join the first ten names for a message, and count the rest."""
     return ", ".join(names[:10]) + (f" and {len(names) - 10:,} more" if len(names) > 10 else "")
 
 
-def _sheets(copy: FileCopy, name: str) -> list[_Sheet]:
+def _parse_sheets(copy: FileCopy, name: str) -> list[_Sheet]:
+    """Parse the workbook in another process, and return its sheets. Raises ConfigError if that fails."""
     size = _unpacked_size(copy, name)
     if size > UNPACKED_BYTES_MAX:
         raise ConfigError(
             f"{name} has {size:,} bytes when unpacked, and a workbook may have {UNPACKED_BYTES_MAX >> 20} MiB: "
             "save it as CSV"
         )
-    rows = copy.scratch()
-    done = subprocess.run(
+    parsed_file = copy.scratch()
+    process = subprocess.run(
         [sys.executable, "-P", workbook_process.__file__],
         stdin=copy.file,
-        stdout=rows,
+        stdout=parsed_file,
         stderr=subprocess.PIPE,
         check=False,
     )
-    if done.returncode:
-        cause = done.stderr.decode(errors="replace").strip().rpartition("\n")[2][:200]
-        if done.returncode < 0 or "MemoryError" in cause:
+    if process.returncode:
+        cause = process.stderr.decode(errors="replace").strip().rpartition("\n")[2][:200]
+        if process.returncode < 0 or "MemoryError" in cause:
             memory_mib = workbook_process.MEMORY_BYTES_MAX >> 20
             cause = f"it needs more than {memory_mib} MiB of memory or {workbook_process.CPU_S_MAX} s"
         raise ConfigError(
             f"{name} cannot be read as a workbook ({cause}): it may be sound, but too large or protected. "
             "Save a copy without a password or as CSV, and read that with --check first, since CSV hides no rows"
         )
-    rows.seek(0)
-    return [_Sheet(rows, rows.tell(), **msgspec.json.decode(line)) for line in rows if line.startswith(b"{")]
+    parsed_file.seek(0)
+    # Each sheet begins with a JSON object, and its rows follow directly.
+    return [
+        _Sheet(parsed_file, parsed_file.tell(), **msgspec.json.decode(line))
+        for line in parsed_file
+        if line.startswith(b"{")
+    ]
 
 
 def _unpacked_size(copy: FileCopy, name: str) -> int:

@@ -1,7 +1,12 @@
 """A program that reads a workbook on stdin and writes its sheets to stdout as lines of JSON.
 
 Each sheet is a JSON object, followed by [row number, is hidden, cells] for each non-empty row. A cell is either its
-text or [is a number, stored value, shown text, problem].
+text or [is a number, stored value, shown text, flaw]. A *flaw* says why the value cannot be trusted, such as "is struck
+through", and is usually "". workbook.py starts this program, and reads output like this:
+
+    {"name": "June", "hidden_columns": []}
+    [1, false, ["payee", "amount"]]
+    [2, false, ["ann", [true, "12.5", "12.50", ""]]]
 
 It runs as a separate process with a memory limit, because the calamine library allocates a sheet as a full rectangle. A
 sheet with just two cells in opposite corners would exhaust the memory.
@@ -27,19 +32,23 @@ MEMORY_BYTES_MAX: Final = 448 * 2**20
 CPU_S_MAX: Final = 60
 # A spreadsheet keeps and shows this many significant digits. Any further digits of a float are noise.
 _DIGITS: Final = 15
-_ERROR: Final = re.compile(rb'(<(?:\w+:)?c [^<>]*\bt=)"e"')
+# Matches the start of an xlsx cell of the type "error", as in <c r="B2" t="e">. Group 1 is all before the "e".
+_ERROR_CELL: Final = re.compile(rb'(<(?:\w+:)?c [^<>]*\bt=)"e"')
 
 
-def _cell(value: object, display: SheetDisplay, row: int, column: int, flaw: str) -> str | tuple[bool, str, str, str]:
+def _encode_cell(
+    value: object, display: SheetDisplay, row: int, column: int, flaw: str
+) -> str | tuple[bool, str, str, str]:
+    """Return one cell in the form in which it is written to stdout. `row` and `column` count from 0."""
     if isinstance(value, bool):
         value = str(value).lower()
     if isinstance(value, int | float):
-        held = f"{value:.{_DIGITS}G}"
+        stored = f"{value:.{_DIGITS}G}"
         if not abs(value) < 10**_DIGITS:
             # A number this large has lost its last digits, so it stays in scientific notation, which is rejected later.
-            return True, held, held, flaw
-        held = f"{Decimal(held):f}"
-        return True, held, display.shown(row, column, held), flaw
+            return True, stored, stored, flaw
+        stored = f"{Decimal(stored):f}"
+        return True, stored, display.shown(row, column, stored), flaw
     text = value.isoformat() if isinstance(value, datetime.date) else str(value)
     return (False, text, text, flaw) if flaw else text
 
@@ -47,14 +56,20 @@ def _cell(value: object, display: SheetDisplay, row: int, column: int, flaw: str
 def _write_rows(rows: Iterable[Sequence[object]], first_column: int, display: SheetDisplay) -> None:
     """Write a sheet's non-empty rows to stdout as JSON.
 
-    calamine omits or blanks the cells with uncalculated formulas, so rows are padded to include those cells.
+    calamine's rows begin at `first_column`, the first column that is in use, so they are padded on the left. It also
+    omits or blanks the cells with uncalculated formulas, so rows and cells are added to reach every cell with a flaw.
     """
-    for number, (found, _) in enumerate(zip_longest(rows, range(max(display.flaws, default=-1) + 1))):
-        row = found or ()
+    flawed_row_end = max(display.flaws, default=-1) + 1
+    for number, (values, _) in enumerate(zip_longest(rows, range(flawed_row_end))):
+        row = values or ()
         flaws = display.flaws.get(number, {})
         if row.count("") < len(row) or {ERROR, UNCALCULATED} & set(flaws.values()):
-            row = [*[""] * first_column, *row, *[""] * (max(flaws, default=0) + 1 - first_column - len(row))]
-            cells = [_cell(value, display, number, at, flaws.get(at, "")) for at, value in enumerate(row)]
+            left_padding = [""] * first_column
+            right_padding = [""] * (max(flaws, default=0) + 1 - first_column - len(row))
+            row = [*left_padding, *row, *right_padding]
+            cells = [
+                _encode_cell(value, display, number, column, flaws.get(column, "")) for column, value in enumerate(row)
+            ]
             sys.stdout.write(json.dumps([number + 1, number in display.hidden_rows, cells]) + "\n")
 
 
@@ -71,7 +86,7 @@ def _with_errors_as_text(file: BinaryIO) -> BinaryIO:
                 with zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as changed:
                     for name in dict.fromkeys(archive.namelist()):
                         data = archive.read(name)
-                        changed.writestr(name, _ERROR.sub(rb'\1"str"', data) if name in sheets else data)
+                        changed.writestr(name, _ERROR_CELL.sub(rb'\1"str"', data) if name in sheets else data)
     file.seek(0)
     return file
 
@@ -80,18 +95,19 @@ def main() -> None:
     from python_calamine import CalamineWorkbook, SheetTypeEnum, SheetVisibleEnum  # noqa: PLC0415 - only in this process
 
     limits = {resource.RLIMIT_AS: MEMORY_BYTES_MAX, resource.RLIMIT_CPU: CPU_S_MAX, resource.RLIMIT_CORE: 0}
-    for limit, most in limits.items():
+    for limit, maximum in limits.items():
         # Setting the limit fails if a lower one is already in force, which is fine.
         with contextlib.suppress(ValueError, OSError):
-            resource.setrlimit(limit, (most, most))
+            resource.setrlimit(limit, (maximum, maximum))
     book = CalamineWorkbook.from_filelike(_with_errors_as_text(sys.stdin.buffer))
-    for about, display in zip(book.sheets_metadata, read_displays(sys.stdin.buffer), strict=True):
-        if about.typ != SheetTypeEnum.WorkSheet:
+    for metadata, display in zip(book.sheets_metadata, read_displays(sys.stdin.buffer), strict=True):
+        if metadata.typ != SheetTypeEnum.WorkSheet:
             continue
-        if about.visible != SheetVisibleEnum.Visible:
-            sys.stdout.write(json.dumps({"name": about.name, "is_hidden": True}) + "\n")
-        elif (sheet := book.get_sheet_by_name(about.name)).start is not None:
-            sys.stdout.write(json.dumps({"name": about.name, "hidden_columns": list(display.hidden_columns)}) + "\n")
+        if metadata.visible != SheetVisibleEnum.Visible:
+            sys.stdout.write(json.dumps({"name": metadata.name, "is_hidden": True}) + "\n")
+        # `start` is the (row, column) of the sheet's first used cell, or None if the sheet is empty.
+        elif (sheet := book.get_sheet_by_name(metadata.name)).start is not None:
+            sys.stdout.write(json.dumps({"name": metadata.name, "hidden_columns": list(display.hidden_columns)}) + "\n")
             _write_rows(sheet.iter_rows(), sheet.start[1], display)
 
 

@@ -2,6 +2,13 @@
 
 The calamine library gives only the cells' values, so workbook_process.py gets the rest from here. The formats are xlsx
 (ECMA-376), ods (OpenDocument), xlsb ([MS-XLSB]) and xls ([MS-XLS] in a compound file, [MS-CFB]).
+
+`read_displays` picks the reader for the format, and each reader fills one `SheetDisplay` for each sheet. Except in ods,
+a cell refers to its style by index, and the style refers to a number format and a font. So those readers first collect
+three tables for `styles_of`: each style's (number format id, font index), the custom formats by id, and whether each
+font is struck through.
+
+Records are decoded with `struct`: in "<HH2xB", H is a number of two bytes, I of four, B of one, and 2x skips two bytes.
 """
 
 import posixpath
@@ -111,22 +118,24 @@ def read_xlsx(package: WorkbookPackage) -> list[SheetDisplay]:
 
 
 def _xlsx_styles(events: Iterator[_Event]) -> dict[int, CellStyle]:
-    used = []
-    codes = {}
-    struck = []
+    """Read styles.xml, which lists number formats (numFmts), fonts and the cells' styles (cellXfs)."""
+    format_and_font_ids = []
+    format_codes = {}
+    struck_fonts = []
+    # The last start or end tag of one of those lists. An end tag, such as "/fonts", matches no case below.
     within = ""
     for name, attributes in events:
         if name.removeprefix("/") in ("numFmts", "fonts", "cellXfs"):
             within = name
         elif (within, name) == ("numFmts", "numFmt"):
-            codes[int(attributes["numFmtId"])] = attributes.get("formatCode", "")
+            format_codes[int(attributes["numFmtId"])] = attributes.get("formatCode", "")
         elif (within, name) == ("fonts", "font"):
-            struck.append(False)
+            struck_fonts.append(False)
         elif (within, name) == ("fonts", "strike"):
-            struck[-1] = attributes.get("val", "1") in _TRUE
+            struck_fonts[-1] = attributes.get("val", "1") in _TRUE
         elif (within, name) == ("cellXfs", "xf"):
-            used.append((int(attributes.get("numFmtId") or 0), int(attributes.get("fontId") or 0)))
-    return styles_of(used, codes, struck)
+            format_and_font_ids.append((int(attributes.get("numFmtId") or 0), int(attributes.get("fontId") or 0)))
+    return styles_of(format_and_font_ids, format_codes, struck_fonts)
 
 
 def _xlsx_sheet(events: Iterator[_Event], styles: dict[int, CellStyle], *, is_stale: bool) -> SheetDisplay:
@@ -140,8 +149,8 @@ def _xlsx_sheet(events: Iterator[_Event], styles: dict[int, CellStyle], *, is_st
     column = -1
     for name, attributes in events:
         if name == "c":
-            row, column = _place(attributes["r"]) if "r" in attributes else (row, column + 1)
-            children = _children(events, "/c")
+            row, column = _parse_address(attributes["r"]) if "r" in attributes else (row, column + 1)
+            children = _read_children(events, "/c")
             display.style(row, column, styles.get(int(attributes.get("s") or 0)) if children else None)
             if "f" in children and _is_uncalculated(attributes, children, is_stale=is_stale):
                 display.flaws[row][column] = UNCALCULATED
@@ -153,7 +162,7 @@ def _xlsx_sheet(events: Iterator[_Event], styles: dict[int, CellStyle], *, is_st
         elif name == "col" and _is_hidden(attributes, size_key="width"):
             display.hidden_columns.update(range(int(attributes["min"]) - 1, int(attributes["max"])))
         elif name == "mergeCell":
-            corners = [_place(address) for address in attributes["ref"].split(":")]
+            corners = [_parse_address(address) for address in attributes["ref"].split(":")]
             first_row, first_column = corners[0]
             last_row, _ = corners[-1]
             display.merge(first_row, last_row, first_column)
@@ -161,7 +170,10 @@ def _xlsx_sheet(events: Iterator[_Event], styles: dict[int, CellStyle], *, is_st
 
 
 def _is_uncalculated(attributes: dict[str, str], children: dict[str, str], *, is_stale: bool) -> bool:
-    """Return whether a cell with a formula lacks a real result. `is_stale` says that 0 may stand for none."""
+    """Return whether a cell with a formula lacks a real result.
+
+    `is_stale` says that the workbook asks to be recalculated when it is opened, so a result of 0 may be a placeholder.
+    """
     if value := children.get("v", "").strip():
         return is_stale and value == "0"
     # The result may also be an inline string (`is`), or an empty `v` of the type "str".
@@ -170,27 +182,29 @@ def _is_uncalculated(attributes: dict[str, str], children: dict[str, str], *, is
 
 
 def _is_hidden(attributes: dict[str, str], *, size_key: str) -> bool:
+    """Return whether a row or column is hidden or too small to read. `size_key` names its height or width."""
     if attributes.get("hidden") in _TRUE:
         return True
     size = attributes.get(size_key)
     return 0 <= float(size) < _VISIBLE_SIZE_MIN if size else False
 
 
-def _place(address: str) -> tuple[int, int]:
+def _parse_address(address: str) -> tuple[int, int]:
     """Return the row and column of an address, counted from 0: "C2" is (1, 2)."""
     letters = address.rstrip("0123456789")
-    return int(address[len(letters) :]) - 1, _column(letters)
+    return int(address[len(letters) :]) - 1, _column_index(letters)
 
 
 @cache
-def _column(letters: str) -> int:
+def _column_index(letters: str) -> int:
+    """Return the index of a column from its letters: A is 0, Z is 25 and AA is 26."""
     number = 0
     for letter in letters.strip("$").upper():
         number = 26 * number + ord(letter) - ord("A") + 1
     return number - 1
 
 
-def _children(events: Iterator[_Event], end: str) -> dict[str, str]:
+def _read_children(events: Iterator[_Event], end: str) -> dict[str, str]:
     """Consume the XML events of one cell, up to its closing tag `end`. Return each child element's text by name."""
     texts = dict[str, str]()
     child = ""
@@ -239,17 +253,17 @@ def _ods_sheet(events: Iterator[_Event], struck_styles: set[str]) -> SheetDispla
         if name == "/table":
             break
         if name == "table-row":
-            rows = _following(rows, attributes.get("table:number-rows-repeated"))
+            rows = _next_range(rows, attributes.get("table:number-rows-repeated"))
             columns = range(0)
             is_row_hidden = attributes.get("table:visibility", "visible") != "visible"
         elif name == "table-column":
-            columns = _following(columns, attributes.get("table:number-columns-repeated"))
+            columns = _next_range(columns, attributes.get("table:number-columns-repeated"))
             column_styles |= dict.fromkeys(columns, attributes.get("table:default-cell-style-name", ""))
             if attributes.get("table:visibility", "visible") != "visible":
                 display.hidden_columns.update(columns)
         elif name in ("table-cell", "covered-table-cell"):
-            columns = _following(columns, attributes.get("table:number-columns-repeated"))
-            text = _children(events, f"/{name}").get("p")
+            columns = _next_range(columns, attributes.get("table:number-columns-repeated"))
+            text = _read_children(events, f"/{name}").get("p")
             # Skip empty cells, because ods files repeat them to the very end of the sheet.
             if text or "office:value-type" in attributes or "table:formula" in attributes:
                 if is_row_hidden:
@@ -257,15 +271,19 @@ def _ods_sheet(events: Iterator[_Event], struck_styles: set[str]) -> SheetDispla
                 for row, column in product(rows, columns):
                     if attributes.get("table:style-name", column_styles.get(column)) in struck_styles:
                         display.flaws[row][column] = STRUCK
-                    _ods_cell(display, row, column, attributes, text)
+                    _record_ods_cell(display, row, column, attributes, text)
     return display
 
 
-def _following(before: range, count: str | None) -> range:
+def _next_range(before: range, count: str | None) -> range:
+    """Return the rows or columns of the element after `before`. `count` is its number of repetitions, or None for 1."""
     return range(before.stop, before.stop + int(count or 1))
 
 
-def _ods_cell(display: SheetDisplay, row: int, column: int, attributes: dict[str, str], text: str | None) -> None:
+def _record_ods_cell(
+    display: SheetDisplay, row: int, column: int, attributes: dict[str, str], text: str | None
+) -> None:
+    """Record a cell's shown text, flaw and merged rows in `display`. `text` is None if the cell shows nothing."""
     if text is not None and attributes.get("office:value", text) != text:
         display.texts[column][row] = text.strip()
     has_result = text is not None or any(key.endswith("value") for key in attributes)
@@ -330,27 +348,29 @@ class _Xlsb(IntEnum):
 
 def read_xls(data: bytes) -> list[SheetDisplay]:
     stream = workbook_stream(data)
+    # BIFF8 is the record format of Excel 97 and later. The version follows the first record's type and size.
     is_biff8 = stream[4:6] == _BIFF8
-    used = []
-    codes = {}
-    struck = list[bool]()
+    format_and_font_ids = []
+    format_codes = {}
+    struck_fonts = list[bool]()
     sheet_offsets = []
     for kind, body in _xls_records(stream, 0):
         if kind == _Xls.SHEET:
             sheet_offsets.append(unpack_from("<I", body)[0])
         elif kind == _Xls.FONT:
-            struck.append(bool(body[_FONT_FLAGS_OFFSET] & _FONT_IS_STRUCK))
-            if len(struck) == 4:
+            struck_fonts.append(bool(body[_FONT_FLAGS_OFFSET] & _FONT_IS_STRUCK))
+            if len(struck_fonts) == 4:
                 # The xls format skips the font index 4, so the fourth font is entered twice.
-                struck.append(struck[-1])
+                struck_fonts.append(struck_fonts[-1])
         elif kind == _Xls.XF:
-            font, code = unpack_from("<HH", body)
-            used.append((code, font))
+            font, format_id = unpack_from("<HH", body)
+            format_and_font_ids.append((format_id, font))
         elif kind == _Xls.FORMAT and len(body) > 3:
+            # The text follows the id, the length and, in BIFF8, a byte that says whether it is UTF-16.
             text = body[5:] if is_biff8 else body[3:]
             is_utf16 = is_biff8 and body[4:5] == b"\1"
-            codes[unpack_from("<H", body)[0]] = text.decode("utf-16-le" if is_utf16 else "cp1252", "replace")
-    styles = styles_of(used, codes, struck)
+            format_codes[unpack_from("<H", body)[0]] = text.decode("utf-16-le" if is_utf16 else "cp1252", "replace")
+    styles = styles_of(format_and_font_ids, format_codes, struck_fonts)
     return [_xls_sheet(_xls_records(stream, offset), styles) for offset in sheet_offsets]
 
 
@@ -385,39 +405,40 @@ def _is_xls_error(kind: int, *, value: bytes) -> bool:
     return kind == _Xls.BOOL_OR_ERROR and value[1] != 0
 
 
-def _xls_records(stream: bytes, at: int) -> Iterator[tuple[int, bytes]]:
-    """Yield the (type, body) records of the sheet that begins at offset `at`, leaving out embedded charts."""
+def _xls_records(stream: bytes, offset: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the (type, body) records of the sheet that begins at offset `offset`, leaving out embedded charts."""
+    # The number of open BOF records. A chart has its own BOF and EOF inside the sheet's.
     depth = 0
     # A record begins with its type and its size, in two bytes each.
-    while at + 4 <= len(stream):
-        kind, size = unpack_from("<HH", stream, at)
+    while offset + 4 <= len(stream):
+        kind, size = unpack_from("<HH", stream, offset)
         if kind == _Xls.BOF:
             depth += 1
         elif kind == _Xls.EOF:
             depth -= 1
-        at += 4 + size
+        offset += 4 + size
         if depth <= 0:
             return
         if depth == 1:
-            yield kind, stream[at - size : at]
+            yield kind, stream[offset - size : offset]
 
 
 def read_xlsb(package: WorkbookPackage) -> list[SheetDisplay]:
     links = package.links(package.book)
-    used = list[tuple[int, int]]()
-    codes = {}
-    struck = []
+    format_and_font_ids = list[tuple[int, int]]()
+    format_codes = {}
+    struck_fonts = []
     for kind, body in _xlsb_records(package.read(links.get("styles", ""))):
         if kind == _Xlsb.FONT:
-            struck.append(bool(body[_FONT_FLAGS_OFFSET] & _FONT_IS_STRUCK))
+            struck_fonts.append(bool(body[_FONT_FLAGS_OFFSET] & _FONT_IS_STRUCK))
         elif kind == _Xlsb.FORMAT:
-            codes[unpack_from("<H", body)[0]] = _xlsb_text(body, at=2)
+            format_codes[unpack_from("<H", body)[0]] = _xlsb_text(body, at=2)
         elif kind == _Xlsb.BEGIN_CELL_XFS:
             # Only the styles from here on are cell styles. Discard the earlier ones, which define named styles.
-            used.clear()
+            format_and_font_ids.clear()
         elif kind == _Xlsb.XF:
-            used.append(unpack_from("<2xHH", body))
-    styles = styles_of(used, codes, struck)
+            format_and_font_ids.append(unpack_from("<2xHH", body))
+    styles = styles_of(format_and_font_ids, format_codes, struck_fonts)
     book = _xlsb_records(package.read(package.book))
     link_ids = [_xlsb_text(body, at=8) for kind, body in book if kind == _Xlsb.SHEET]
     return [_xlsb_sheet(package.read(links[link_id]), styles) for link_id in link_ids if link_id in links]
@@ -446,24 +467,25 @@ def _xlsb_sheet(data: bytes, styles: dict[int, CellStyle]) -> SheetDisplay:
 
 
 def _xlsb_records(data: bytes) -> Iterator[tuple[int, bytes]]:
-    at = 0
-    while at < len(data):
-        kind, at = _varint(data, at)
-        size, at = _varint(data, at)
-        yield kind, data[at : at + size]
-        at += size
+    """Yield the (type, body) of each record. The type and the body's size are numbers of variable length."""
+    offset = 0
+    while offset < len(data):
+        kind, offset = _varint(data, offset)
+        size, offset = _varint(data, offset)
+        yield kind, data[offset : offset + size]
+        offset += size
 
 
-def _varint(data: bytes, at: int) -> tuple[int, int]:
+def _varint(data: bytes, offset: int) -> tuple[int, int]:
     """Return a number of up to four bytes, and its end. Each byte has seven bits, and its top bit announces more."""
     number = 0
     for shift in (0, 7, 14, 21):
-        byte = data[at]
-        at += 1
+        byte = data[offset]
+        offset += 1
         number |= (byte & 0x7F) << shift
         if not byte & 0x80:
             break
-    return number, at
+    return number, offset
 
 
 def _xlsb_text(body: bytes, *, at: int) -> str:
