@@ -1,6 +1,11 @@
 """Writes an account statement as an ISO 20022 camt.053.001.08 document, piece by piece.
 
 Each transfer gets its own entry (Ntry), because accounting programs misread entries that combine several transactions.
+
+A document is `camt_head`, then `camt_entries` for each page of transfers, and then TAIL. `raftpay statement` calls
+these itself, and the gateway streams them through `camt053`. `units` gives the decimals of the user's own currencies.
+
+A statement covers either a range of booking times or, if `period.days` is set, a range of value dates.
 """
 
 import json
@@ -24,7 +29,9 @@ from raftpay.payment_files.iso20022 import values
 from raftpay.payment_files.iso20022.values import optional, short_id, time_text
 
 TAIL: Final = "</Stmt>\n</BkToCstmrStmt>\n</Document>\n"
-_ALWAYS: Final = Period()
+# The period without a start or an end.
+_ALL_TIME: Final = Period()
+# The schema's limits for an amount, an account's name, and additional information.
 _DECIMALS_MAX: Final = 5
 _NAME_LENGTH_MAX: Final = 70
 _INFORMATION_LENGTH_MAX: Final = 500
@@ -39,12 +46,12 @@ async def camt053(client: AsyncClient, account: AccountRecord, period: Period) -
     clock = await client.clock()
     if not period.days:
         period = replace(period, offset_minutes=clock.offset_minutes)
-    found = await AsyncStatement.open(client, account, period)
+    statement = await AsyncStatement.open(client, account, period)
     units = await units_for(client, [account.currency])
-    yield camt_head(found, units, now_ns=clock.time).encode()
-    async for lines in found.pages():
+    yield camt_head(statement, units, now_ns=clock.time).encode()
+    async for lines in statement.pages():
         yield camt_entries(lines, period, units).encode()
-    found.check_total()
+    statement.check_total()
     yield TAIL.encode()
 
 
@@ -58,33 +65,39 @@ def camt_head(found: StatementState, units: Units = NO_UNITS, *, now_ns: int = 0
     account = found.account
     period = found.period
     now_ns = now_ns or time.time_ns()
-    if (period.first, period.last) == (_ALWAYS.first, _ALWAYS.last):
+    if (period.first, period.last) == (_ALL_TIME.first, _ALL_TIME.last):
         # An unlimited period implies no time zone, so use the ledger's. With UTC, the closing balance could get an
         # earlier date than the last entry.
         zone = timezone(timedelta(minutes=period.offset_minutes))
         period = replace(period, zones=(zone, zone))
-    last = min(period.last, max(now_ns, found.closing.timestamp))
-    opening = (min(period.first if period.days else period.first or account.created_at, last), found.opening.balance)
-    closing = (last, found.closing.balance)
+    # The statement does not reach into the future.
+    last_ns = min(period.last, max(now_ns, found.closing.timestamp))
+    first_ns = period.first if period.days else period.first or account.created_at
+    # Each of these is (time in nanoseconds, balance).
+    opening = (min(first_ns, last_ns), found.opening.balance)
+    closing = (last_ns, found.closing.balance)
     currency = account.currency
     begin = period.local(opening[0])
-    end = period.local(last)
+    end = period.local(last_ns)
     if not re.fullmatch("[A-Z]{3}", currency):
         raise ConfigError(f"{account.id} is in {currency}, and camt.053 needs a currency of three letters: use CSV")
     if units.get(currency, 0) > _DECIMALS_MAX:
         raise ConfigError(f"{currency} has {units[currency]} decimals, and camt.053 at most {_DECIMALS_MAX}: use CSV")
-    own_id = digest(f"{account.id} {opening} {closing}{' by value' if period.days else ''}")
+    # The id depends only on the account, the times and the balances, so the same statement gets the same id again.
+    doc_id = digest(f"{account.id} {opening} {closing}{' by value' if period.days else ''}")
+    # Below, OPBD and CLBD are the codes for the opening and the closing booked balance.
     created = f"<CreDtTm>{time_text(now_ns)}</CreDtTm>"
     return (
-        f"{values.document_start('camt.053.001.08')}<BkToCstmrStmt>\n<GrpHdr><MsgId>{own_id}</MsgId>{created}</GrpHdr>\n"
-        f"<Stmt><Id>{own_id}</Id>{created}\n"
+        f"{values.document_start('camt.053.001.08')}<BkToCstmrStmt>\n<GrpHdr><MsgId>{doc_id}</MsgId>{created}</GrpHdr>\n"
+        f"<Stmt><Id>{doc_id}</Id>{created}\n"
         f"<FrToDt><FrDtTm>{begin}</FrDtTm><ToDtTm>{end}</ToDtTm></FrToDt>\n"
         f"<Acct>{_account(account.id, f'<Ccy>{currency}</Ccy>')}</Acct>\n"
         f"{_balance('OPBD', begin, opening[1], currency, units)}{_balance('CLBD', end, closing[1], currency, units)}"
     )
 
 
-def camt_entries(lines: list[StatementLine], period: Period = _ALWAYS, units: Units = NO_UNITS) -> str:
+def camt_entries(lines: list[StatementLine], period: Period = _ALL_TIME, units: Units = NO_UNITS) -> str:
+    """Return the Ntry elements for one page of a statement."""
     return "".join(_entry(line.transfer, period, units, is_debit=line.is_debit) for line in lines)
 
 
@@ -100,6 +113,8 @@ def _entry(transfer: TransferRecord, period: Period, units: Units, *, is_debit: 
         # A reversal is shown with the debtor and creditor of the original payment.
         debtor, creditor = creditor, debtor
     reversal_indicator = "<RvslInd>true</RvslInd>" if is_reversal else ""
+    # The bank transaction code: an issued (ICDT) or received (RCDT) credit transfer, which is either a return (RRTN) or
+    # an internal book transfer (BOOK). A return keeps the family of the original payment.
     family = "ICDT" if is_debit != is_reversal else "RCDT"
     subfamily = "RRTN" if is_reversal else "BOOK"
     own_reference = optional("AcctSvcrRef", short_id(transfer.id))
@@ -118,6 +133,7 @@ def _entry(transfer: TransferRecord, period: Period, units: Units, *, is_debit: 
 
 
 def _payers_references(metadata: dict[str, str]) -> str:
+    """Return the elements for the ids that the payer gave the payment: its EndToEndId, and its UETR (a UUID)."""
     references = optional("EndToEndId", metadata.get(values.END_TO_END_ID) or values.NOT_PROVIDED)
     uetr = metadata.get(values.UETR, "")
     if values.UUID4.fullmatch(uetr):
@@ -150,17 +166,20 @@ def _further_metadata(metadata: dict[str, str]) -> str:
     for key, value in metadata.items():
         if _has_own_element(key, value):
             continue
-        longer = json.dumps(shown | {key: value}, ensure_ascii=False, separators=(",", ":"))
-        if len(longer) <= _INFORMATION_LENGTH_MAX:
+        extended_text = json.dumps(shown | {key: value}, ensure_ascii=False, separators=(",", ":"))
+        if len(extended_text) <= _INFORMATION_LENGTH_MAX:
             shown[key] = value
-            text = longer
+            text = extended_text
     return text
 
 
-def _account(account: str, currency: str = "") -> str:
-    """Return the XML that identifies an account. An overlong id is shortened, and given in full as the name."""
+def _account(account: str, currency_element: str = "") -> str:
+    """Return the XML that identifies an account. An overlong id is shortened, and given in full as the name.
+
+    `currency_element` is a whole Ccy element, or "".
+    """
     name = optional("Nm", account, _NAME_LENGTH_MAX) if len(account) > values.ACCOUNT_LENGTH_MAX else ""
-    return f"{values.account_id(account)}{currency}{name}"
+    return f"{values.account_id(account)}{currency_element}{name}"
 
 
 def _balance(code: str, time: str, balance: int, currency: str, units: Units) -> str:

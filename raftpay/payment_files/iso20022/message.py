@@ -1,5 +1,9 @@
 """Validates an ISO 20022 message and turns its payments into transfers.
 
+A pain.001 is a customer's *order*. Its payments are grouped in *blocks* (PmtInf), each with one debtor account and one
+execution date. A pacs.008 has credit transfers between banks, and a pacs.004 *returns* earlier payments. The sender
+identifies a message by its MsgId, and a payment by an EndToEndId, a TxId or a UETR, which is a UUID.
+
 Any error refuses the whole message, so callers must read it to the end before paying. The transfers' ids are derived
 from the message alone, so they are the same on every machine and through every gateway:
 
@@ -10,6 +14,9 @@ from the message alone, so they are the same on every machine and through every 
 A pain.001's own payment ids are not used, because programs repeat EndToEndIds and generate new UETRs at each export.
 
 If a payment can expire, its transfer carries the expiry time in `timestamp` until `submission.send` removes it.
+
+Errors carry ISO 20022's reason codes: FF01 (invalid format), CH21 (a required element is missing), AM03 (currency),
+AM10 (control sum), AM18 (number of payments), DT01 (date) and DUPL (duplicate payment).
 """
 
 import datetime
@@ -49,9 +56,13 @@ PAYMENTS_MAX: Final = 99_999_999
 DEBTORS_MAX: Final = 1000
 ID_PREFIX: Final = "iso:"
 TX_PREFIX: Final = "tx:"
+# A payment's date may lie at most this long before the message's creation time.
 _LATE_MAX: Final = datetime.timedelta(days=366)
 # German banks and their customers write this date for "as soon as possible".
 _AT_ONCE: Final = "1999-01-01"
+# The length of a date such as 2026-12-31, with which a time begins too.
+_DATE_LENGTH: Final = 10
+# The XML paths of the expiry time of the whole message, and of one payment.
 _EXPIRY_OF_ALL: Final = "GrpHdr/XpryDtTm"
 _EXPIRY: Final = "AddtlDtTm/XpryDtTm"
 # This element holds only a time of day, which applies on the settlement date.
@@ -61,6 +72,7 @@ _REJECT_TIME: Final = "SttlmTmReq/RjctTm"
 class PaymentIdentifiers(NamedTuple):
     """The identifiers of one payment, which the status report repeats to the sender."""
 
+    # The id of the payment's transfer in the ledger.
     id: str
     # The number of the payment's PmtInf block, or 0 if the message has no blocks.
     block: int
@@ -83,7 +95,8 @@ class _Tally:
     def check(self, fields: Fields, *, count: str, total: str) -> None:
         """Raise MessageError if the count or the control sum declared at these XML paths differs from the payments.
 
-        A control sum adds up the amounts regardless of their currencies.
+        A path that the message lacks, such as "", is not checked. A control sum adds up the amounts regardless of their
+        currencies.
         """
         if count in fields and values.read_number(fields, count) != self.count:
             refuse("AM18", fields, count, f"the number of payments, {self.count}")
@@ -107,7 +120,7 @@ class IsoMessage:
     def __init__(self, clock: LedgerClock) -> None:
         self.clock = clock
         self.parser = MessageParser()
-        # The first DEBTORS_MAX accounts that the message debits.
+        # The first DEBTORS_MAX accounts that the message debits. The dict serves as an ordered set.
         self.debtors: dict[str, None] = {}
         # The first DEBTORS_MAX payment returns of a pacs.004 message. They are kept to look up the accounts they debit.
         self.returns: list[Transfer] = []
@@ -117,16 +130,18 @@ class IsoMessage:
         self.day = ""
         self._now = clock.now
         self._zone = clock.zone
+        # The time zone in which a date is read to decide whether it has come.
         self._due_zone = due_clock(clock).zone
+        # The message's creation time and the hash of its MsgId. `_read_header` sets both.
         self._created = self._now
         self._digest = ""
         # A running hash of the payments, to recognise a resent message. Dates and a pain.001's UETRs are left out.
         self._content = blake2b(digest_size=16)
-        self._all = _Tally()
-        self._block = _Tally()
+        self._message_tally = _Tally()
+        self._block_tally = _Tally()
         self._block_number = 0
         # The current PmtInf block's id, debtor account and future due date, which apply to all its payments.
-        self._shared = ("", "", "")
+        self._block_values = ("", "", "")
         self._repeats = _Repeats()
 
     @property
@@ -135,10 +150,11 @@ class IsoMessage:
 
     @property
     def count(self) -> int:
-        return self._all.count
+        return self._message_tally.count
 
     @property
     def content(self) -> str:
+        """A hash of the payments read so far, which tells a resent message from another one with the same MsgId."""
         return self._content.hexdigest()
 
     @property
@@ -148,13 +164,14 @@ class IsoMessage:
 
     def read(self, file: BinaryIO) -> Iterator[tuple[Transfer, PaymentIdentifiers]]:
         """Yield each payment's transfer and identifiers. Raises MessageError, possibly after the last payment."""
-        yield from self._payments(file)
+        yield from self._read_payments(file)
         self._check_totals()
         if self._repeats.is_repeated():
+            # `_Repeats` keeps only hashes. Read the message again, to confirm the repetition and name its payments.
             file.seek(0)
-            _refuse_repeated(self.layout.kind, IsoMessage(self.clock)._payments(file))
+            _refuse_repeated(self.layout.kind, IsoMessage(self.clock)._read_payments(file))
 
-    def _payments(self, file: BinaryIO) -> Iterator[tuple[Transfer, PaymentIdentifiers]]:
+    def _read_payments(self, file: BinaryIO) -> Iterator[tuple[Transfer, PaymentIdentifiers]]:
         for part in self.parser.parts(file):
             if not self._digest:
                 self._read_header()
@@ -162,7 +179,7 @@ class IsoMessage:
                 if part.payment is None:
                     self._end_block(part)
                 else:
-                    yield self._payment(part.block, part.payment)
+                    yield self._read_payment(part.block, part.payment)
             except MessageError as error:
                 what = "the PmtInf" if part.payment is None else f"payment {self.count + 1}"
                 raise MessageError(error.code, f"{what} at line {part.line}: {error}") from None
@@ -175,24 +192,26 @@ class IsoMessage:
             refuse("AM18", header, "GrpHdr/NbOfTxs", "the number of payments")
 
     def _check_totals(self) -> None:
+        """Raise MessageError if there is no payment, or if the header's count or sums differ from the payments."""
         header = self.parser.header
         total = self.layout.total
         if not self.count:
             raise MessageError("FF01", f"it has no payment: expected at least one {self.layout.payment_element}")
-        self._all.check(header, count="GrpHdr/NbOfTxs", total="GrpHdr/CtrlSum")
+        self._message_tally.check(header, count="GrpHdr/NbOfTxs", total="GrpHdr/CtrlSum")
         if total in header:
-            self._all.check(header, count="", total=total)
-            if [header.get(total + "@Ccy")] != list(self._all.sums):
+            self._message_tally.check(header, count="", total=total)
+            if [header.get(total + "@Ccy")] != list(self._message_tally.sums):
                 refuse("AM03", header, total + "@Ccy", "the currency of every payment")
 
     def _end_block(self, part: MessagePart) -> None:
-        if not self._block.count:
+        if not self._block_tally.count:
             raise MessageError("FF01", "it has no payment: expected at least one CdtTrfTxInf")
         if "NbOfTxs" in part.block or "CtrlSum" in part.block:
-            self._block.check(part.block, count="NbOfTxs", total="CtrlSum")
-        self._block = _Tally()
+            self._block_tally.check(part.block, count="NbOfTxs", total="CtrlSum")
+        self._block_tally = _Tally()
 
-    def _payment(self, block: Fields, fields: Fields) -> tuple[Transfer, PaymentIdentifiers]:
+    def _read_payment(self, block: Fields, fields: Fields) -> tuple[Transfer, PaymentIdentifiers]:
+        """Convert one payment of any type of message, and add it to the tallies, the hash and the check for repeats."""
         kind = self.layout.kind
         if self.count == PAYMENTS_MAX:
             raise MessageError("AM18", f"a message may have {PAYMENTS_MAX:,} payments: split it")
@@ -200,49 +219,55 @@ class IsoMessage:
             raise MessageError("AM03", "it has an EqvtAmt, and raftpay does not exchange currencies: expected InstdAmt")
         amount, currency = read_amount(fields, self.layout.amount)
         if kind == ORDER:
-            transfer, names = self._order(block, fields, amount, currency)
+            transfer, identifiers = self._read_order(block, fields, amount, currency)
         elif kind == RETURN:
-            transfer, names = self._return(fields, amount, currency)
+            transfer, identifiers = self._read_return(fields, amount, currency)
             if len(self.returns) < DEBTORS_MAX:
                 self.returns.append(transfer)
         else:
-            transfer, names = self._transfer(fields, amount, currency)
+            transfer, identifiers = self._read_transfer(fields, amount, currency)
         if kind != ORDER and (expires_at := self._expiry(fields)):
             transfer = replace(transfer, timestamp=expires_at)
-        for tally in (self._all, self._block):
+        for tally in (self._message_tally, self._block_tally):
             tally.count += 1
             tally.sums[currency] += amount
         # The fields are joined with NUL, which XML cannot contain, so different payments never give the same string.
-        what = f"{transfer.debit_account}\0{transfer.credit_account}\0{amount}\0{currency}\0{transfer.reference}\0"
-        self._content.update(f"{transfer.id}\0{what}{names.end_to_end_id}\0".encode())
-        self._repeats.see(_identity(kind, transfer, names), what if kind == ORDER else "")
-        return transfer, names
+        content = f"{transfer.debit_account}\0{transfer.credit_account}\0{amount}\0{currency}\0{transfer.reference}\0"
+        self._content.update(f"{transfer.id}\0{content}{identifiers.end_to_end_id}\0".encode())
+        self._repeats.see(_identity(kind, transfer, identifiers), content if kind == ORDER else "")
+        return transfer, identifiers
 
-    def _order(self, block: Fields, fields: Fields, amount: int, currency: str) -> tuple[Transfer, PaymentIdentifiers]:
-        if not self._block.count:
+    def _read_order(
+        self, block: Fields, fields: Fields, amount: int, currency: str
+    ) -> tuple[Transfer, PaymentIdentifiers]:
+        """Convert a payment of a pain.001."""
+        if not self._block_tally.count:
             self._begin_block(block)
-        block_id, debtor, due = self._shared
+        block_id, debtor, due = self._block_values
         if block.get("DbtrAcct/Ccy", currency) != currency:
             refuse("AM03", fields, "Amt/InstdAmt@Ccy", f"that of the debtor account, {block['DbtrAcct/Ccy'][:3]}")
         payment_id = f"{self.record_ids[0]}:{self.count + 1}"
-        names = PaymentIdentifiers(payment_id, self._block_number, block_id, *_payment_ids(fields), due)
-        return _credit_transfer(names, debtor, fields, amount, currency), names
+        identifiers = PaymentIdentifiers(payment_id, self._block_number, block_id, *_payment_ids(fields), due)
+        return _credit_transfer(identifiers, debtor, fields, amount, currency), identifiers
 
     def _begin_block(self, block: Fields) -> None:
+        """Read the values that all payments of a pain.001's block share."""
         if block.get("PmtMtd") not in ("TRF", "TRA"):
             refuse("FF01", block, "PmtMtd", "TRF, a credit transfer")
         debtor = read_account(block, "DbtrAcct")
-        date = next((path for path in ("ReqdExctnDt/Dt", "ReqdExctnDt/DtTm") if path in block), "ReqdExctnDt")
-        self._shared = (read_id(block, "PmtInfId", is_required=True), debtor, self._due(block, date))
-        day = self.parser.header["GrpHdr/CreDtTm"] if block[date].startswith(_AT_ONCE) else block[date]
-        self.day = max(self.day, day[: len(_AT_ONCE)])
+        # Since version 8, the execution date is in a child element, as a date or as a time.
+        date_path = next((path for path in ("ReqdExctnDt/Dt", "ReqdExctnDt/DtTm") if path in block), "ReqdExctnDt")
+        self._block_values = (read_id(block, "PmtInfId", is_required=True), debtor, self._future_date(block, date_path))
+        day = self.parser.header["GrpHdr/CreDtTm"] if block[date_path].startswith(_AT_ONCE) else block[date_path]
+        self.day = max(self.day, day[:_DATE_LENGTH])
         self._block_number += 1
         if self._try_add_debtor(debtor):
             # Record the MsgId under each debtor account. Payment ids contain the first debtor, so a resent message
             # without its first block gets new ids, and only these records stop it from paying again.
             self.record_ids.append(f"{ID_PREFIX}{debtor}:{self._digest}")
 
-    def _transfer(self, fields: Fields, amount: int, currency: str) -> tuple[Transfer, PaymentIdentifiers]:
+    def _read_transfer(self, fields: Fields, amount: int, currency: str) -> tuple[Transfer, PaymentIdentifiers]:
+        """Convert a payment of a pacs.008."""
         debtor = read_account(fields, "DbtrAcct")
         ids = _, _, transaction_id, uetr = _payment_ids(fields)
         payment_id = uetr or _id_from_bank(read_agent(fields, "DbtrAgt"), transaction_id)
@@ -250,10 +275,11 @@ class IsoMessage:
             raise MessageError("CH21", "nothing identifies it: expected a UETR, or a TxId and a DbtrAgt")
         if self._try_add_debtor(debtor) and not self.record_ids:
             self.record_ids.append(f"{ID_PREFIX}{debtor}:{self._digest}")
-        names = PaymentIdentifiers(payment_id, 0, "", *ids, self._settlement_due(fields))
-        return _credit_transfer(names, debtor, fields, amount, currency), names
+        identifiers = PaymentIdentifiers(payment_id, 0, "", *ids, self._settlement_due(fields))
+        return _credit_transfer(identifiers, debtor, fields, amount, currency), identifiers
 
-    def _return(self, fields: Fields, amount: int, currency: str) -> tuple[Transfer, PaymentIdentifiers]:
+    def _read_return(self, fields: Fields, amount: int, currency: str) -> tuple[Transfer, PaymentIdentifiers]:
+        """Convert a return of a pacs.004 into a reversal, whose target is the original payment's transfer."""
         header = self.parser.header
         uetr = read_uetr(fields, "OrgnlUETR")
         end_to_end_id = read_id(fields, "OrgnlEndToEndId")
@@ -269,23 +295,31 @@ class IsoMessage:
         # Without an id for the original payment, use a placeholder. submission.py then finds it by its metadata.
         target = target or "order:" + digest(f"{message_id}\0{end_to_end_id}")
         if not self.record_ids:
+            # A pacs.004 names no debtor account, so the account's part of the record's id stays empty.
             sender = read_agent(header, "GrpHdr/InstgAgt") or target
             self.record_ids.append(f"{ID_PREFIX}:{message_digest(RETURN, f'{sender} {self.id}')}")
         return_id = read_id(fields, "RtrId")
         ids = read_id(fields, "OrgnlInstrId"), end_to_end_id, return_id, uetr
-        names = PaymentIdentifiers(
+        identifiers = PaymentIdentifiers(
             "return:" + digest(f"{target} {return_id}"), 0, "", *ids, self._settlement_due(fields)
         )
-        metadata = _metadata(names)
+        metadata = _metadata(identifiers)
         if message_id:
             metadata[values.ORIGINAL_MESSAGE_ID] = message_id
         if reason := fields.get("RtrRsnInf/Rsn/Cd"):
             metadata[values.RETURN_REASON] = reason[:4]
         reference = fields.get("RtrRsnInf/AddtlInf", "")[:REFERENCE_LENGTH_MAX]
-        read = {"id": names.id, "amount": amount, "currency": currency, "reference": reference, "metadata": metadata}
-        return transfer_of(read | {"target_id": target}, TransferFlag.REVERSAL), names
+        transfer_fields = {
+            "id": identifiers.id,
+            "amount": amount,
+            "currency": currency,
+            "reference": reference,
+            "metadata": metadata,
+        }
+        return transfer_of(transfer_fields | {"target_id": target}, TransferFlag.REVERSAL), identifiers
 
     def _try_add_debtor(self, debtor: str) -> bool:
+        """Add an account to `debtors`. Return False if it is there already, or if there is no room."""
         if debtor in self.debtors or len(self.debtors) == DEBTORS_MAX:
             return False
         self.debtors[debtor] = None
@@ -297,19 +331,21 @@ class IsoMessage:
         given = {path: part[path] for part, path in ((header, _EXPIRY_OF_ALL), (fields, _EXPIRY)) if path in part}
         if _REJECT_TIME in fields:
             day = fields.get("IntrBkSttlmDt") or header.get("GrpHdr/IntrBkSttlmDt") or header["GrpHdr/CreDtTm"]
-            given[_REJECT_TIME] = f"{day[: len(_AT_ONCE)]}T{fields[_REJECT_TIME]}"
+            given[_REJECT_TIME] = f"{day[:_DATE_LENGTH]}T{fields[_REJECT_TIME]}"
         if not given:
             return 0
         earliest = min(values.read_time(given, path, self._zone) for path in given)
+        # Round to milliseconds, and stay within the ledger's times. The result is at least 1, because 0 means never.
         return min(max(1, round(earliest.timestamp() * 1000) * 10**6), TIME_MAX)
 
     def _settlement_due(self, fields: Fields) -> str:
+        """Return the payment's settlement date, or else the header's, if that date is in the future. Otherwise ""."""
         if "IntrBkSttlmDt" in fields:
-            return self._due(fields, "IntrBkSttlmDt")
+            return self._future_date(fields, "IntrBkSttlmDt")
         header = self.parser.header
-        return self._due(header, "GrpHdr/IntrBkSttlmDt") if "GrpHdr/IntrBkSttlmDt" in header else ""
+        return self._future_date(header, "GrpHdr/IntrBkSttlmDt") if "GrpHdr/IntrBkSttlmDt" in header else ""
 
-    def _due(self, fields: Fields, path: str) -> str:
+    def _future_date(self, fields: Fields, path: str) -> str:
         """Return the date at `path` if it is in the future, or else "".
 
         Raises MessageError if the date is more than a year before the message's creation time. Comparing with that time
@@ -323,6 +359,7 @@ class IsoMessage:
 
 
 def _payment_ids(fields: Fields) -> tuple[str, str, str, str]:
+    """Return a payment's InstrId, EndToEndId, TxId and UETR. One that is optional and absent is ""."""
     return (
         read_id(fields, "PmtId/InstrId"),
         read_id(fields, "PmtId/EndToEndId", is_required=True),
@@ -332,33 +369,51 @@ def _payment_ids(fields: Fields) -> tuple[str, str, str, str]:
 
 
 def _id_from_bank(bank: str, transaction_id: str) -> str:
+    """Return the ledger id for a bank's TxId, or "" if the bank or the TxId is not given."""
     is_given = bank and transaction_id not in ("", values.NOT_PROVIDED)
     return TX_PREFIX + digest(f"{bank}\0{transaction_id}") if is_given else ""
 
 
-def _metadata(names: PaymentIdentifiers) -> dict[str, str]:
-    metadata = {} if names.end_to_end_id in ("", values.NOT_PROVIDED) else {values.END_TO_END_ID: names.end_to_end_id}
-    if names.uetr:
-        metadata[values.UETR] = names.uetr
+def _metadata(identifiers: PaymentIdentifiers) -> dict[str, str]:
+    metadata = (
+        {}
+        if identifiers.end_to_end_id in ("", values.NOT_PROVIDED)
+        else {values.END_TO_END_ID: identifiers.end_to_end_id}
+    )
+    if identifiers.uetr:
+        metadata[values.UETR] = identifiers.uetr
     return metadata
 
 
-def _credit_transfer(names: PaymentIdentifiers, debtor: str, fields: Fields, amount: int, currency: str) -> Transfer:
+def _credit_transfer(
+    identifiers: PaymentIdentifiers, debtor: str, fields: Fields, amount: int, currency: str
+) -> Transfer:
+    """Build the transfer. Remittance text that does not fit into its reference continues in the metadata."""
     creditor = read_account(fields, "CdtrAcct")
-    metadata = _metadata(names)
+    metadata = _metadata(identifiers)
     reference = " ".join([fields[path] for path in REMITTANCE if fields.get(path)])
     if len(reference) > REFERENCE_LENGTH_MAX:
         metadata[values.REFERENCE_CONTINUED] = reference[REFERENCE_LENGTH_MAX:][:METADATA_VALUE_LENGTH_MAX]
         reference = reference[:REFERENCE_LENGTH_MAX]
-    read = {"id": names.id, "amount": amount, "currency": currency, "reference": reference, "metadata": metadata}
-    return transfer_of(read | {"debit_account": debtor, "credit_account": creditor})
+    transfer_fields = {
+        "id": identifiers.id,
+        "amount": amount,
+        "currency": currency,
+        "reference": reference,
+        "metadata": metadata,
+    }
+    return transfer_of(transfer_fields | {"debit_account": debtor, "credit_account": creditor})
 
 
-def _identity(kind: str, transfer: Transfer, names: PaymentIdentifiers) -> str:
+def _identity(kind: str, transfer: Transfer, identifiers: PaymentIdentifiers) -> str:
     """Return the identifier that must be unique among a message's payments, or "" if this payment has none."""
     if kind != ORDER:
         return transfer.id
-    return "" if names.end_to_end_id == values.NOT_PROVIDED else f"{transfer.debit_account} {names.end_to_end_id}"
+    return (
+        ""
+        if identifiers.end_to_end_id == values.NOT_PROVIDED
+        else f"{transfer.debit_account} {identifiers.end_to_end_id}"
+    )
 
 
 class _Repeats:
@@ -370,22 +425,27 @@ class _Repeats:
     def __init__(self) -> None:
         self._seen = SeenIds()
         # The identifier that all payments so far share: None before the first payment, and "" once two differ.
-        self._constant: str | None = None
-        self._constant_count = 0
+        self._shared_identity: str | None = None
+        self._shared_count = 0
 
-    def see(self, identity: str, what: str) -> None:
-        """Add a payment by its identifier. Its content `what` is compared instead while all identifiers are equal."""
+    def see(self, identity: str, content: str) -> None:
+        """Add a payment by its identifier, or ignore it if that is "".
+
+        While all payments so far have the same identifier, their contents are compared instead.
+        """
         if not identity:
             return
-        if self._constant is None or self._constant == identity:
-            self._constant = identity
-            self._constant_count = self._constant_count + 1
-            self._seen.add((what,))
+        if self._shared_identity is None or self._shared_identity == identity:
+            self._shared_identity = identity
+            self._shared_count = self._shared_count + 1
+            self._seen.add((content,))
             return
-        if self._constant:
+        # This is the first identifier that differs, so compare identifiers from now on. If several payments shared the
+        # earlier one, it is added twice, and counts as a repeat.
+        if self._shared_identity:
             self._seen = SeenIds()
-            self._seen.add([self._constant] * min(self._constant_count, 2))
-            self._constant = ""
+            self._seen.add([self._shared_identity] * min(self._shared_count, 2))
+            self._shared_identity = ""
         self._seen.add((identity,))
 
     def is_repeated(self) -> bool:
@@ -395,10 +455,10 @@ class _Repeats:
 def _refuse_repeated(kind: str, payments: Iterator[tuple[Transfer, PaymentIdentifiers]]) -> None:
     """Raise MessageError for the first two payments with the same identifier. Return normally if there are none."""
     numbers: dict[str, int] = {}
-    for number, (transfer, names) in enumerate(payments, 1):
-        identity = _identity(kind, transfer, names)
+    for number, (transfer, identifiers) in enumerate(payments, 1):
+        identity = _identity(kind, transfer, identifiers)
         if identity and (first := numbers.setdefault(identity, number)) != number:
-            what = f"EndToEndId, {names.end_to_end_id}" if kind == ORDER else "UETR or transaction id"
+            what = f"EndToEndId, {identifiers.end_to_end_id}" if kind == ORDER else "UETR or transaction id"
             raise MessageError(
                 "DUPL", f"payments {first} and {number} have the same {what}: remove one, or give it its own"
             )

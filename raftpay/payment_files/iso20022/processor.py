@@ -1,4 +1,8 @@
-"""Pays an ISO 20022 message that is held in memory and returns its status report, for the HTTP gateway."""
+"""Pays an ISO 20022 message that is held in memory and returns its status report, for the HTTP gateway.
+
+The whole message is validated first. Then submission.py records its MsgId in the ledger, sends the payments that are
+due, and records the message as complete once every payment has a final status.
+"""
 
 import asyncio
 import io
@@ -58,19 +62,20 @@ async def pay_message(data: bytes, client: AsyncClient, *, deadline_s: float | N
     created = 0
     statuses = PaymentStatuses(message, io.BytesIO())
     try:
-        numbers, parts = await asyncio.to_thread(_read, data, message, statuses)
+        due_numbers, due_batches = await asyncio.to_thread(_read, data, message, statuses)
         if clock_error is not None:
             raise clock_error
         record = await submission.begin(client, message, deadline_s=deadline_s)
-        for batch in parts:
+        for batch in due_batches:
             results = await submission.send(client, batch, deadline_s=deadline_s)
-            statuses.note([*islice(numbers, len(batch))], results)
+            statuses.note([*islice(due_numbers, len(batch))], results)
             created += results.count(CreateTransferResult.CREATED)
         if statuses.is_final and not record.done_at:
             record = record._replace(done_at=await submission.finish(client, message, deadline_s=deadline_s))
     except MessageError as error:
         return MessageAnswer(refusal(message, error), answer_name(message), "refused", REFUSED, error.code)
     except ClientError as error:
+        # After any other error the sender still gets a report, in which the unanswered payments are pending.
         if is_restored(error) or (isinstance(error, Rejected) and not record.begun_at):
             raise
     xml = io.BytesIO()
@@ -83,9 +88,9 @@ def _read(data: bytes, message: IsoMessage, statuses: PaymentStatuses) -> tuple[
     """Parse the message. Return the positions (from 1) of the payments that are due, and those payments in batches."""
     numbers = []
     payments = []
-    for number, (payment, names) in enumerate(message.read(io.BytesIO(data)), 1):
-        statuses.add(names)
-        if not names.due:
+    for number, (payment, identifiers) in enumerate(message.read(io.BytesIO(data)), 1):
+        statuses.add(identifiers)
+        if not identifiers.due:
             numbers.append(number)
             payments.append(payment)
     return iter(numbers), batches(payments)

@@ -1,6 +1,10 @@
 """Lets `raftpay pay` read an ISO 20022 message like any other file, and writes the status report next to that file.
 
 The message's payments count as its lines, numbered from 1.
+
+The status report is also called the *answer*. To pay a message, `pay` does the following inside `answering`: it reads
+the message, records its MsgId in the ledger (`begin`), passes on the results of each batch (`note`), and calls
+`finish`. `pay --check` only calls `read`.
 """
 
 import contextlib
@@ -42,35 +46,40 @@ class MessageSource(LineSource):
         self.not_due: dict[str, CurrencyTotal] = {}
         # The status of each payment, for the report. This stays None if the message is only being validated.
         self._statuses: status.PaymentStatuses | None = None
-        self._is_read = False
+        # Whether the whole message has been read and not refused. Only then does `answering` write a report.
+        self._is_fully_read = False
 
     def read(self, form: Form) -> Iterator[ParsedLine]:
         message = self.message
         statuses = self._statuses
         try:
-            for number, (payment, names) in enumerate(message.read(self.copy.file), 1):
+            for number, (payment, identifiers) in enumerate(message.read(self.copy.file), 1):
                 if statuses is not None:
-                    statuses.add(names)
+                    statuses.add(identifiers)
                 elif 0 < payment.timestamp < message.clock.time:
+                    # `timestamp` holds the payment's expiry time, or 0. Only a check rejects an expired payment here. A
+                    # real run sends it, to learn whether it was paid before it expired.
                     yield number, Rejection(number, payment.id, *status.expired_reason(payment.timestamp))
                     continue
-                if names.due:
+                if identifiers.due:
                     total = self.not_due.setdefault(payment.currency, CurrencyTotal())
                     total.lines += 1
                     total.amount_minor += payment.amount or 0
-                yield number, Rejection(number, payment.id, *status.not_due_reason(names.due)) if names.due else payment
+                    yield number, Rejection(number, payment.id, *status.not_due_reason(identifiers.due))
+                else:
+                    yield number, payment
         except MessageError as error:
-            raise self._refused(error) from error
+            raise self._report_refusal(error) from error
         except OSError as error:
             raise ConfigError(f"{self.options.path} cannot be kept, and nothing was sent: {error.strerror}") from error
-        self._is_read = True
+        self._is_fully_read = True
         self.understood.append(f"{message.parser.name} with the MsgId {message.id!r}")
 
     def restart(self, clock: LedgerClock) -> None:
         """Discard what has been read, so that the message can be read again with dates judged by `clock`."""
         self.message = IsoMessage(clock)
         self.not_due = {}
-        self._is_read = False
+        self._is_fully_read = False
         self._statuses = status.PaymentStatuses(self.message, self.copy.scratch())
         self.understood.clear()
         self.copy.file.seek(0)
@@ -83,17 +92,18 @@ class MessageSource(LineSource):
             yield
         except ConfigError:
             # Suppress the report below. If the message was refused, a report that says so is already written.
-            self._is_read = False
+            self._is_fully_read = False
             raise
         except OutcomeUnknown:
+            # The ledger may have been restored and lost what it confirmed, so report the payments as pending.
             self._statuses.forget()
             raise
         finally:
             statuses = self._statuses
             time_ns = self.record.done_at or self.record.begun_at
             try:
-                if self._is_read:
-                    summary.answer = self._write(lambda file: statuses.write(file, time_ns))
+                if self._is_fully_read:
+                    summary.answer = self._write_report(lambda file: statuses.write(file, time_ns))
             except OSError as error:
                 on_notice(f"the answer cannot be written: {error.strerror}. Run the same command again for it")
 
@@ -103,9 +113,10 @@ class MessageSource(LineSource):
             with before_payments():
                 self.record = await submission.begin(client, self.message)
         except MessageError as error:
-            raise self._refused(error) from error
+            raise self._report_refusal(error) from error
 
     def note(self, lines: Sequence[int], results: bytes) -> None:
+        """Store the ledger's `results`, one byte each, for the payments with the numbers `lines`."""
         assert self._statuses is not None
         self._statuses.note(lines, results)
 
@@ -121,22 +132,22 @@ class MessageSource(LineSource):
             # There is nothing to record. Send a harmless write anyway: it fails if the ledger was restored meanwhile.
             await submission.open_register(client)
 
-    def _refused(self, error: MessageError) -> ConfigError:
+    def _report_refusal(self, error: MessageError) -> ConfigError:
         """Return the error for a refused message. Unless the file is only being checked, write a status report too."""
         text = f"{self.options.path} is refused as a whole ({error.code}), and nothing was sent now: {error.advice}"
         if self._statuses is not None:
             try:
-                text += (
-                    f". The answer is in {self._write(lambda file: file.write(status.refusal(self.message, error)))}"
-                )
+                path = self._write_report(lambda file: file.write(status.refusal(self.message, error)))
+                text += f". The answer is in {path}"
             except OSError as trouble:
                 text += f". The answer cannot be written: {trouble.strerror}"
         return ConfigError(text)
 
-    def _write(self, write: Callable[[BinaryIO], object]) -> Path:
+    def _write_report(self, write: Callable[[BinaryIO], object]) -> Path:
         """Write the status report and return its path. The write is atomic, in case two commands send the same file."""
         source = Path("stdin") if self.copy.is_pipe else self.options.path
         stem = source.stem if source.suffix.lower() == ".xml" else source.name
+        # The answer to wages.xml is wages.pain.002.xml. Eight characters are the type without its version.
         path = self.options.report_path.with_name(f"{stem}.{status.answer_name(self.message)[:8]}.xml")
         with replace_atomically(path) as file:
             write(file)

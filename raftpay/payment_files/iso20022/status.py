@@ -3,6 +3,13 @@
 The status ACSC means that a payment is in the ledger. RJCT means that it is not and never will be. Any doubt gives
 PDNG, because after RJCT the sender would pay again. The report carries the time at which the ledger recorded the
 message, not the current time, so repeating it gives the same bytes.
+
+A report has one status for the whole message, one for each block of a pain.001 (PmtInf), and one for each payment. A
+group whose payments differ has the status PART. A rejection has a reason code, such as TM01 (too late), DUPL
+(duplicate), AG09 (the original payment was not received) or NARR (see the text).
+
+A caller adds each payment to `PaymentStatuses` while it reads the message, notes the ledger's results, and then calls
+`write`. `refusal` makes the report for a message that is refused as a whole.
 """
 
 import textwrap
@@ -27,18 +34,23 @@ PAID: Final = "ACSC"
 REFUSED: Final = "RJCT"
 PENDING: Final = "PDNG"
 MIXED: Final = "PART"
+# The result that `pay` shows for a payment whose execution date has not come.
 NOT_DUE: Final = "not_due"
 
 _R: Final = CreateTransferResult
 # Status bytes for a payment whose outcome is unknown, and for one that is not yet due. No ledger result has them.
 _UNKNOWN = 255
 _NOT_DUE = 254
+# A table for `bytes.translate`. The report does not distinguish a payment that was made now from one made earlier.
 _EXISTS_AS_CREATED: Final = bytes.maketrans(bytes([_R.EXISTS]), bytes([_R.CREATED]))
+# The schema's limit for one line of a reason's text (AddtlInf).
 _INFORMATION_LENGTH_MAX: Final = 105
-_KEPT_AT_A_TIME: Final = 1000
-_NAMES: Final = msgspec.msgpack.Decoder(list[PaymentIdentifiers])
+# The identifiers of this many payments are written to the temporary file together.
+_CHUNK_PAYMENTS: Final = 1000
+_CHUNK_DECODER: Final = msgspec.msgpack.Decoder(list[PaymentIdentifiers])
 _SEND_AGAIN: Final = "It may have been paid. Send this message again, unchanged: nothing is paid twice"
-# A recovery may have lost the payment that was sent in place of a refused one. `raftpay reconcile` brings that back.
+# This advice says "never sent" instead of "never paid". A replacement for the refused payment may have been sent and
+# then lost in a recovery, and `raftpay reconcile` would bring it back.
 _IN_A_NEW_MESSAGE: Final = (
     "If it is still owed, and was never sent under other ids, fix the cause and send this payment alone with a new "
     "MsgId and new ids"
@@ -53,6 +65,7 @@ def rejection_reason(number: int) -> RejectionReason:
         return RejectionReason("expired", "TM01", f"Its expiry time has passed. It was not paid. {advice}")
     code = result.iso_status_reason or "NARR"
     cause = result.cause
+    # AM05 (duplication) means that the id belongs to a payment with other details.
     if code == "AM05" and result is not _R.ID_ALREADY_FAILED:
         return RejectionReason(
             result.wire_name,
@@ -84,6 +97,7 @@ def expired_reason(time_ns: int) -> RejectionReason:
 
 
 def answer_name(message: IsoMessage) -> str:
+    """Return the type of the status report. A message of an unknown type is answered with a pain.002."""
     layout = message.parser.layout
     return "pain.002.001.10" if layout is None or layout.kind == ORDER else "pacs.002.001.10"
 
@@ -97,7 +111,7 @@ def refusal(message: IsoMessage, error: MessageError) -> bytes:
         time_ns = int(values.read_time(message.parser.header, "GrpHdr/CreDtTm", message.clock.zone).timestamp()) * 10**9
     except MessageError:
         time_ns = message.clock.time
-    status = f"<GrpSts>{REFUSED}</GrpSts>{_reason(error.code, f'Nothing was paid now: {error.advice}')}"
+    status = f"<GrpSts>{REFUSED}</GrpSts>{_reason_xml(error.code, f'Nothing was paid now: {error.advice}')}"
     head, tail = _frame(message, digest(f"{message.id} {error}"), max(time_ns, 0), status)
     return (head + tail).encode()
 
@@ -111,20 +125,23 @@ class PaymentStatuses:
     def __init__(self, message: IsoMessage, spool: BinaryIO) -> None:
         self._message = message
         self._spool = spool
-        self._sizes = array("I")
-        self._latest: list[PaymentIdentifiers] = []
+        # The size in bytes of each chunk of identifiers in `spool`, and the identifiers that are not written yet.
+        self._chunk_sizes = array("I")
+        self._unwritten: list[PaymentIdentifiers] = []
+        # For each payment, the ledger's result, or _UNKNOWN or _NOT_DUE.
         self._results = bytearray()
         # The index in `_results` at which each PmtInf block of a pain.001 starts.
-        self._starts = array("I")
+        self._block_starts = array("I")
 
-    def add(self, names: PaymentIdentifiers) -> None:
-        if names.block > len(self._starts):
-            self._starts.append(len(self._results))
-        self._results.append(_NOT_DUE if names.due else _UNKNOWN)
-        self._latest.append(names)
-        if len(self._latest) == _KEPT_AT_A_TIME:
-            self._sizes.append(self._spool.write(msgspec.msgpack.encode(self._latest)))
-            self._latest.clear()
+    def add(self, identifiers: PaymentIdentifiers) -> None:
+        """Add the message's next payment, which has no result yet."""
+        if identifiers.block > len(self._block_starts):
+            self._block_starts.append(len(self._results))
+        self._results.append(_NOT_DUE if identifiers.due else _UNKNOWN)
+        self._unwritten.append(identifiers)
+        if len(self._unwritten) == _CHUNK_PAYMENTS:
+            self._chunk_sizes.append(self._spool.write(msgspec.msgpack.encode(self._unwritten)))
+            self._unwritten.clear()
 
     def note(self, numbers: Iterable[int], results: bytes) -> None:
         """Store the ledger's `results` for the payments with these `numbers`."""
@@ -133,7 +150,9 @@ class PaymentStatuses:
 
     def forget(self) -> None:
         """Reset all results to unknown, because the ledger may have been restored and lost what it confirmed."""
-        self._results = self._results.translate(bytes(each if each == _NOT_DUE else _UNKNOWN for each in range(256)))
+        self._results = self._results.translate(
+            bytes(result if result == _NOT_DUE else _UNKNOWN for result in range(256))
+        )
 
     @property
     def is_final(self) -> bool:
@@ -147,36 +166,41 @@ class PaymentStatuses:
     def write(self, file: BinaryIO, time_ns: int) -> None:
         """Write the status report to `file`, dated `time_ns`, or with the current ledger time if that is 0."""
         message = self._message
-        own_id = blake2b(f"{message.record_ids[0]} {message.content}".encode() + self._results, digest_size=16)
+        # The report's own MsgId changes only if the message or some result does.
+        report_id = blake2b(f"{message.record_ids[0]} {message.content}".encode() + self._results, digest_size=16)
         counts = dict.fromkeys((PAID, REFUSED, PENDING), 0)
         for result in set(self._results):
             counts[_status_of(result)] += self._results.count(result)
         status = f"<OrgnlNbOfTxs>{message.count}</OrgnlNbOfTxs><GrpSts>{self.status}</GrpSts>" + "".join(
-            f"\n<NbOfTxsPerSts><DtldNbOfTxs>{count}</DtldNbOfTxs><DtldSts>{each}</DtldSts></NbOfTxsPerSts>"
-            for each, count in counts.items()
+            f"\n<NbOfTxsPerSts><DtldNbOfTxs>{count}</DtldNbOfTxs><DtldSts>{payment_status}</DtldSts></NbOfTxsPerSts>"
+            for payment_status, count in counts.items()
             if count
         )
-        head, tail = _frame(message, own_id.hexdigest(), time_ns or message.clock.time, status)
+        head, tail = _frame(message, report_id.hexdigest(), time_ns or message.clock.time, status)
         file.write(head.encode())
         block = 0
-        for names, result in zip(self._all_names(), self._results, strict=True):
-            if names.block != block:
-                block = names.block
-                file.write(self._block_start(names).encode())
-            file.write(_transaction(names, result).encode())
+        for identifiers, result in zip(self._all_identifiers(), self._results, strict=True):
+            if identifiers.block != block:
+                block = identifiers.block
+                file.write(self._block_start(identifiers).encode())
+            file.write(_payment_xml(identifiers, result).encode())
         file.write((("</OrgnlPmtInfAndSts>\n" if block else "") + tail).encode())
 
-    def _all_names(self) -> Iterator[PaymentIdentifiers]:
+    def _all_identifiers(self) -> Iterator[PaymentIdentifiers]:
         self._spool.seek(0)
-        for size in self._sizes:
-            yield from _NAMES.decode(self._spool.read(size))
-        yield from self._latest
+        for size in self._chunk_sizes:
+            yield from _CHUNK_DECODER.decode(self._spool.read(size))
+        yield from self._unwritten
 
-    def _block_start(self, names: PaymentIdentifiers) -> str:
-        end = self._starts[names.block] if names.block < len(self._starts) else None
-        status = _common_status(self._results[self._starts[names.block - 1] : end])
-        close = "</OrgnlPmtInfAndSts>\n" if names.block > 1 else ""
-        return f"{close}<OrgnlPmtInfAndSts>{optional('OrgnlPmtInfId', names.block_id)}<PmtInfSts>{status}</PmtInfSts>\n"
+    def _block_start(self, identifiers: PaymentIdentifiers) -> str:
+        """Return the XML that closes the previous block, if any, and opens this payment's. Blocks count from 1."""
+        end = self._block_starts[identifiers.block] if identifiers.block < len(self._block_starts) else None
+        status = _common_status(self._results[self._block_starts[identifiers.block - 1] : end])
+        close = "</OrgnlPmtInfAndSts>\n" if identifiers.block > 1 else ""
+        return (
+            f"{close}<OrgnlPmtInfAndSts>{optional('OrgnlPmtInfId', identifiers.block_id)}"
+            f"<PmtInfSts>{status}</PmtInfSts>\n"
+        )
 
 
 def _status_of(result: int) -> str:
@@ -192,45 +216,51 @@ def _common_status(results: bytearray) -> str:
     return statuses.pop() if len(statuses) == 1 else MIXED
 
 
-def _frame(message: IsoMessage, own_id: str, time_ns: int, status: str) -> tuple[str, str]:
+def _frame(message: IsoMessage, report_id: str, time_ns: int, status_xml: str) -> tuple[str, str]:
     """Return the XML that goes before and after the statuses of the individual payments."""
     name = answer_name(message)
     root = "CstmrPmtStsRpt" if name.startswith("pain") else "FIToFIPmtStsRpt"
     head = (
         f"{values.document_start(name)}<{root}>\n"
-        f"<GrpHdr><MsgId>{own_id}</MsgId><CreDtTm>{values.time_text(time_ns)}</CreDtTm></GrpHdr>\n"
+        f"<GrpHdr><MsgId>{report_id}</MsgId><CreDtTm>{values.time_text(time_ns)}</CreDtTm></GrpHdr>\n"
         f"<OrgnlGrpInfAndSts>{optional('OrgnlMsgId', message.id or values.NOT_PROVIDED)}"
-        f"{optional('OrgnlMsgNmId', message.parser.name or values.NOT_PROVIDED)}\n{status}\n</OrgnlGrpInfAndSts>\n"
+        f"{optional('OrgnlMsgNmId', message.parser.name or values.NOT_PROVIDED)}\n{status_xml}\n</OrgnlGrpInfAndSts>\n"
     )
     return head, f"</{root}>\n</Document>\n"
 
 
-def _transaction(names: PaymentIdentifiers, result: int) -> str:
+def _payment_xml(identifiers: PaymentIdentifiers, result: int) -> str:
+    """Return the XML with the status of one payment."""
     if result == _R.CREATED:
-        status = f"<TxSts>{PAID}</TxSts>{optional('AcctSvcrRef', values.short_id(names.id))}"
+        status = f"<TxSts>{PAID}</TxSts>{optional('AcctSvcrRef', values.short_id(identifiers.id))}"
     else:
-        status = _not_paid(result) if result != _NOT_DUE else _pending(not_due_reason(names.due).reason)
+        status = (
+            _refused_or_unknown_xml(result)
+            if result != _NOT_DUE
+            else _pending_xml(not_due_reason(identifiers.due).reason)
+        )
     return (
-        f"<TxInfAndSts>{optional('OrgnlInstrId', names.instruction_id)}"
-        f"{optional('OrgnlEndToEndId', names.end_to_end_id)}"
-        f"{optional('OrgnlTxId', names.transaction_id)}"
-        f"{optional('OrgnlUETR', names.uetr, len(names.uetr))}{status}</TxInfAndSts>\n"
+        f"<TxInfAndSts>{optional('OrgnlInstrId', identifiers.instruction_id)}"
+        f"{optional('OrgnlEndToEndId', identifiers.end_to_end_id)}"
+        f"{optional('OrgnlTxId', identifiers.transaction_id)}"
+        f"{optional('OrgnlUETR', identifiers.uetr, len(identifiers.uetr))}{status}</TxInfAndSts>\n"
     )
 
 
 @cache
-def _not_paid(result: int) -> str:
+def _refused_or_unknown_xml(result: int) -> str:
+    """Return the XML status for a payment that was refused or whose outcome is unknown."""
     if result == _UNKNOWN:
-        return _pending(_SEND_AGAIN)
+        return _pending_xml(_SEND_AGAIN)
     _, code, reason = rejection_reason(result)
-    return f"<TxSts>{REFUSED}</TxSts>{_reason(code or 'NARR', reason)}"
+    return f"<TxSts>{REFUSED}</TxSts>{_reason_xml(code or 'NARR', reason)}"
 
 
-def _pending(reason: str) -> str:
-    return f"<TxSts>{PENDING}</TxSts>{_reason('NARR', reason)}"
+def _pending_xml(reason: str) -> str:
+    return f"<TxSts>{PENDING}</TxSts>{_reason_xml('NARR', reason)}"
 
 
-def _reason(code: str, text: str) -> str:
+def _reason_xml(code: str, text: str) -> str:
     lines = [text] if len(text) <= _INFORMATION_LENGTH_MAX else textwrap.wrap(text, _INFORMATION_LENGTH_MAX)
     information = "".join(optional("AddtlInf", line, _INFORMATION_LENGTH_MAX) for line in lines)
     return f"<StsRsnInf><Rsn><Cd>{code}</Cd></Rsn>{information}</StsRsnInf>"

@@ -1,14 +1,17 @@
 """Records an ISO 20022 message's MsgId in the ledger, so that the message is paid only once, and sends its payments.
 
-The records are transfers of amount 0 (register.py). Their ids contain a debtor account, so that even a client that is
-limited to that account may write them. DIGEST is a hash of the MsgId:
+`raftpay pay` and the gateway call `begin`, then `send` for each batch, and then `finish`. Each step may be repeated.
+
+The records are transfers of amount 0 between two internal accounts, FILES and RUNS, which form the *register*
+(register.py). Their ids contain a debtor account, so that even a client that is limited to that account may write them.
+DIGEST is a hash of the MsgId, and CONTENT a hash of the payments. The arrow points to the transfer's reference:
 
     iso:ACCOUNT:DIGEST        -> CONTENT KIND MSGID    written before the first payment; other content is refused (DU01)
     iso:ACCOUNT:DIGEST:done                            every payment's status is final; has the execution date
 
-The status RJCT tells the sender to pay in a new message, so a rejected payment must never succeed later. Therefore it
-is never retried under another id. And the id of an expired payment is made unusable, in case an earlier request with
-that payment is still in flight.
+The status RJCT (rejected) tells the sender to pay in a new message, so a rejected payment must never succeed later.
+Therefore it is never retried under another id. And the id of an expired payment is made unusable, in case an earlier
+request with that payment is still in flight. Until `send`, a transfer's `timestamp` holds its expiry time, or 0.
 """
 
 import math
@@ -26,6 +29,7 @@ from raftpay.payment_files.iso20022.xml_parser import ORDER, MessageError
 from raftpay.payment_files.register import CURRENCY, DAY_NS, FILES, RUNS, moment, register_record
 
 _DONE: Final = ":done"
+# The metadata key under which the done record has the message's latest execution date.
 _DAY: Final = "execution_date"
 _R: Final = CreateTransferResult
 # The ledger's result for the id of an expired payment, which `_spend_expired` uses up by voiding a nonexistent hold.
@@ -40,55 +44,60 @@ class MessageRecord(NamedTuple):
 
     begun_at: int = 0
     done_at: int = 0
+    # Whether this call of `begin` created the record.
     is_new: bool = False
 
 
 async def open_register(client: AsyncClient, *, deadline_s: float | None = None) -> None:
+    """Create the register's two accounts, unless they exist."""
     await client.create_accounts([Account(FILES, CURRENCY), Account(RUNS, CURRENCY)], deadline_s=deadline_s)
 
 
 async def begin(client: AsyncClient, message: IsoMessage, *, deadline_s: float | None = None) -> MessageRecord:
     """Record the message's MsgId in the ledger. Raises MessageError if another message has used it, or ClientError."""
     try:
-        return await _record(client, message, deadline_s)
+        return await _write_records(client, message, deadline_s)
     except Rejected as error:
         if error.code != "role" or not message.returns:
             raise
         # The client's token is limited to certain accounts, so the record's id must contain one of them. A pacs.004
         # names no account, so use the payee of the original payment, who now pays the money back.
-        aimed = await _with_originals(client, message.returns, deadline_s)
-        originals = await client.lookup_transfers([each.target_id for each in aimed], deadline_s=deadline_s)
+        resolved_returns = await _with_originals(client, message.returns, deadline_s)
+        originals = await client.lookup_transfers([each.target_id for each in resolved_returns], deadline_s=deadline_s)
         if None in originals:
             raise Rejected(
                 "this token may return only payments that its accounts have received", code="role"
             ) from error
         message.debtors = {each.credit_account: None for each in originals if each}
         message.record_ids = [ID_PREFIX + next(iter(message.debtors)) + message.record_ids[0].removeprefix(ID_PREFIX)]
-        return await _record(client, message, deadline_s)
+        return await _write_records(client, message, deadline_s)
 
 
-async def _record(client: AsyncClient, message: IsoMessage, deadline_s: float | None) -> MessageRecord:
+async def _write_records(client: AsyncClient, message: IsoMessage, deadline_s: float | None) -> MessageRecord:
+    """Write the MsgId's records, all or none, and read them back to learn which message owns the MsgId."""
     # This lookup serves as an access check: it fails unless the caller's token covers all debtor accounts.
     await client.lookup_accounts(list(message.debtors), deadline_s=deadline_s)
     await open_register(client, deadline_s=deadline_s)
     ids = message.record_ids
-    text = f"{message.content} {message.layout.kind} {message.id}"
+    reference = f"{message.content} {message.layout.kind} {message.id}"
     # Add metadata, which the payments need too, so that a cluster without it refuses before recording the MsgId.
-    last = replace(register_record(ids[-1], text), metadata={"message_id": message.id})
-    chain = [*(register_record(each, text, flags=TransferFlag.LINKED) for each in ids[:-1]), last]
+    last = replace(register_record(ids[-1], reference), metadata={"message_id": message.id})
+    chain = [*(register_record(record_id, reference, flags=TransferFlag.LINKED) for record_id in ids[:-1]), last]
     outcomes = await client.create_transfers(chain, deadline_s=deadline_s)
-    done, *found = await client.lookup_transfers([ids[0] + _DONE, *ids], read="linearizable", deadline_s=deadline_s)
-    if found[0] is not None and found[0].reference == text:
+    done, *records = await client.lookup_transfers([ids[0] + _DONE, *ids], read="linearizable", deadline_s=deadline_s)
+    # The record describes this very message, whether it was written just now or earlier.
+    if records[0] is not None and records[0].reference == reference:
         if done is not None:
             _check_day(message, done)
-        return MessageRecord(found[0].timestamp, done.timestamp if done else 0, outcomes[0].result is _R.CREATED)
-    if other := next(filter(None, found), None):
+        return MessageRecord(records[0].timestamp, done.timestamp if done else 0, outcomes[0].result is _R.CREATED)
+    if other := next(filter(None, records), None):
         raise MessageError(
             "DU01",
             f"the MsgId {message.id} was used at {moment(other.timestamp)} for other payments, which may have been "
             "made. Send that message unchanged to learn which. Give a new MsgId only to payments that it rejects or "
             "does not have",
         )
+    # No record exists. Either the records were accepted and have been lost since, or the ledger refused them.
     if outcomes.are_ok:
         raise OutcomeUnknown("the record of this message was in the ledger a moment ago", "Send the same again")
     raise MessageError(
@@ -131,26 +140,27 @@ async def send(client: AsyncClient, payments: Sequence[Transfer], *, deadline_s:
 
     Raises like `AsyncClient.create_transfers`. Calling it again with the same payments is always safe.
     """
+    # Only the returns of a pacs.004 have a target, and a message never mixes them with other payments.
     if payments[0].target_id:
         payments = await _with_originals(client, payments, deadline_s)
-    if any(each.timestamp for each in payments):
-        left_s = await _spend_expired(client, payments, deadline_s)
+    if any(payment.timestamp for payment in payments):
+        until_expiry_s = await _spend_expired(client, payments, deadline_s)
         # Shorten the deadline, so that the client stops retrying when the next payment expires.
-        deadline_s = min(client._deadline(deadline_s), max(left_s, _ATTEMPT_S_MIN))
+        deadline_s = min(client._deadline(deadline_s), max(until_expiry_s, _ATTEMPT_S_MIN))
         # Remove the expiry times. Expired payments are sent too, only to learn whether they were paid earlier.
-        payments = [replace(each, timestamp=0) for each in payments]
+        payments = [replace(payment, timestamp=0) for payment in payments]
     outcomes = await client.create_transfers(payments, deadline_s=deadline_s)
     if outcomes.are_ok:
         return outcomes.numbers
-    numbers = bytearray(outcomes.numbers)
-    for place, outcome in outcomes.refused():
-        if outcome.result is _R.EXISTS_WITH_DIFFERENT_METADATA and not payments[place].id.startswith(TX_PREFIX):
+    results = bytearray(outcomes.numbers)
+    for index, outcome in outcomes.refused():
+        if outcome.result is _R.EXISTS_WITH_DIFFERENT_METADATA and not payments[index].id.startswith(TX_PREFIX):
             # Count this as paid: exporting a pain.001 again can change the UETRs in the metadata. That does not apply
             # to ids derived from a TxId, because banks reuse TxIds for different payments.
-            numbers[place] = _R.EXISTS
+            results[index] = _R.EXISTS
         elif outcome.result is _R.ID_ALREADY_FAILED and outcome.reason is not None:
-            numbers[place] = outcome.reason
-    return bytes(numbers)
+            results[index] = outcome.reason
+    return bytes(results)
 
 
 async def _spend_expired(client: AsyncClient, payments: Sequence[Transfer], deadline_s: float | None) -> float:
@@ -158,18 +168,18 @@ async def _spend_expired(client: AsyncClient, payments: Sequence[Transfer], dead
 
     Each id is used to void a hold that does not exist. Any payer may try that, and the ledger remembers the refused id.
     """
-    waiting = [each for each in payments if each.timestamp]
+    waiting = [payment for payment in payments if payment.timestamp]
     while waiting:
         now = (await client.clock(read="linearizable", deadline_s=deadline_s)).time
-        expired = [each.id for each in waiting if each.timestamp < now]
+        expired = [payment.id for payment in waiting if payment.timestamp < now]
         if not expired:
-            return (min(each.timestamp for each in waiting) - now) / 1e9
+            return (min(payment.timestamp for payment in waiting) - now) / 1e9
         voids = [Transfer(id_, "", "", None, flags=TransferFlag.VOID_PENDING, target_id=new_id()) for id_ in expired]
         for void, outcome in zip(voids, await client.create_transfers(voids, deadline_s=deadline_s), strict=True):
             name = outcome.result.wire_name
             if outcome.result not in (EXPIRED, _R.ID_ALREADY_FAILED) and not name.startswith("exists"):
                 raise Rejected(f"{void.id} has expired, but the ledger cannot record that: {name}")
-        waiting = [each for each in waiting if each.timestamp >= now]
+        waiting = [payment for payment in waiting if payment.timestamp >= now]
     return math.inf
 
 
@@ -178,38 +188,45 @@ async def _with_originals(client: AsyncClient, returns: Sequence[Transfer], dead
 
     A return whose original is not found is left unchanged, and the ledger will refuse it.
     """
-    made = await client.lookup_transfers([each.id for each in returns], read="linearizable", deadline_s=deadline_s)
-    named = await client.lookup_transfers(
-        [each.target_id for each in returns], read="linearizable", deadline_s=deadline_s
+    earlier_returns = await client.lookup_transfers(
+        [payment_return.id for payment_return in returns], read="linearizable", deadline_s=deadline_s
     )
-    aimed = []
-    for each, earlier, original in zip(returns, made, named, strict=True):
+    originals_by_id = await client.lookup_transfers(
+        [payment_return.target_id for payment_return in returns], read="linearizable", deadline_s=deadline_s
+    )
+    resolved = []
+    for payment_return, earlier, original_by_id in zip(returns, earlier_returns, originals_by_id, strict=True):
         if earlier is not None:
-            aimed.append(replace(each, target_id=earlier.target_id, metadata=None))
-        elif found := original or await _search(client, each, deadline_s):
-            ids = {key: text for key, text in found.metadata.items() if key in (values.END_TO_END_ID, values.UETR)}
-            aimed.append(replace(each, target_id=found.id, metadata=(each.metadata or {}) | ids))
+            # This return was made before, so it keeps the target that it had then.
+            resolved.append(replace(payment_return, target_id=earlier.target_id, metadata=None))
+        elif original := original_by_id or await _search_original(client, payment_return, deadline_s):
+            ids = {key: text for key, text in original.metadata.items() if key in (values.END_TO_END_ID, values.UETR)}
+            resolved.append(
+                replace(payment_return, target_id=original.id, metadata=(payment_return.metadata or {}) | ids)
+            )
         else:
-            aimed.append(each)
-    return aimed
+            resolved.append(payment_return)
+    return resolved
 
 
-async def _search(client: AsyncClient, wanted: Transfer, deadline_s: float | None) -> TransferRecord | None:
+async def _search_original(
+    client: AsyncClient, payment_return: Transfer, deadline_s: float | None
+) -> TransferRecord | None:
     """Return the pain.001 payment that a payment return refers to, or None unless exactly one matches.
 
     It is searched for by UETR, and then by MsgId and EndToEndId.
     """
-    given = wanted.metadata or {}
+    metadata = payment_return.metadata or {}
     # Each search has a key of metadata, and a text that the id of a matching payment contains.
-    searches = [(values.UETR, "")] if values.UETR in given else []
-    if values.END_TO_END_ID in given and values.ORIGINAL_MESSAGE_ID in given:
-        searches.append((values.END_TO_END_ID, f":{message_digest(ORDER, given[values.ORIGINAL_MESSAGE_ID])}:"))
+    searches = [(values.UETR, "")] if values.UETR in metadata else []
+    if values.END_TO_END_ID in metadata and values.ORIGINAL_MESSAGE_ID in metadata:
+        searches.append((values.END_TO_END_ID, f":{message_digest(ORDER, metadata[values.ORIGINAL_MESSAGE_ID])}:"))
     for key, id_part in searches:
-        query = TransferQuery(metadata={key: given[key]})
-        found = []
+        query = TransferQuery(metadata={key: metadata[key]})
+        matches = []
         async for transfer in client.iter_transfers(query, read="linearizable", deadline_s=deadline_s):
             if transfer.id.startswith(ID_PREFIX) and id_part in transfer.id:
-                found.append(transfer)
-        if len(found) == 1:
-            return found[0]
+                matches.append(transfer)
+        if len(matches) == 1:
+            return matches[0]
     return None

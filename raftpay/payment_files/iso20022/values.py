@@ -1,6 +1,9 @@
 """Parses and formats single ISO 20022 values, such as ids, accounts, amounts and times.
 
 Each `read_…` function takes the parsed fields and an XML path, and raises MessageError for an invalid value.
+
+Errors carry ISO 20022's reason codes: FF01 (invalid format), CH21 (a required element is missing), AC01 (wrong account
+number), AM03 (currency), AM12 (invalid amount) and DT01 (invalid date).
 """
 
 import datetime
@@ -14,6 +17,7 @@ from raftpay.payment_files.ids import digest
 from raftpay.payment_files.iso20022.xml_parser import Fields, MessageError, agent_paths
 from raftpay.times import utc_text
 
+# The limits of the ISO 20022 schemas.
 ID_LENGTH_MAX: Final = 35
 ACCOUNT_LENGTH_MAX: Final = 34
 AMOUNT_DIGITS_MAX: Final = 18
@@ -26,23 +30,31 @@ RETURN_REASON: Final = "return_reason"
 REFERENCE_CONTINUED: Final = "reference_continued"
 ORIGINAL_MESSAGE_ID: Final = "original_message_id"
 
+# A UETR, which identifies a payment across banks, must be a UUID of version 4 in lower case.
 UUID4: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}")
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 _IBAN: Final = re.compile(r"[A-Z]{2}[0-9]{2}[a-zA-Z0-9]{1,30}")
+# Matches an account id that is no IBAN: printable ASCII without spaces, such as "shop:17".
 _OTHER_ACCOUNT: Final = re.compile(rf"[!-~]{{1,{ACCOUNT_LENGTH_MAX}}}")
+# For an IBAN's check digits, A counts as 10, B as 11, and so on.
 _LETTERS_AS_DIGITS: Final = {ord(each): str(int(each, 36)) for each in string.ascii_letters + string.digits}
+# Matches 12.50, +12, 12. or .5. The groups are the digits before and after the point.
 _DECIMAL: Final = re.compile(r"\+?(?=\.?[0-9])([0-9]{0,40})(?:\.([0-9]{0,40}))?")
+# Matches 2026-12-31, 2026-12-31+01:00 or 2026-12-31T09:30:00Z. Group 1 is the date, and group 2 the time with its
+# offset. The offset of a date without a time is dropped.
 _DATE: Final = re.compile(r"([0-9]{4}-[0-9]{2}-[0-9]{2})(?:(T[0-9:.]+(?:Z|[+-][0-9:]+)?)|Z|[+-][0-9]{2}:[0-9]{2})?")
+# Finds the characters that XML must escape or cannot carry.
 _SPECIAL: Final = re.compile('[&<>"\x00-\x1f\ud800-\udfff\ufffe\uffff]')
 _ESCAPED: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;", "\t": "&#9;", "\n": "&#10;", "\r": "&#13;"}
 
 
 def refuse(code: str, fields: Fields, path: str, expected: str) -> NoReturn:
-    found = fields.get(path)
-    if found is None:
+    """Raise MessageError with the reason `code`, and say what the message has at `path` and what was expected."""
+    value = fields.get(path)
+    if value is None:
         shown = "missing"
-    elif found:
-        shown = repr(found[:50])
+    elif value:
+        shown = repr(value[:50])
     else:
         shown = "empty"
     raise MessageError(code, f"{path} is {shown}: expected {expected}")
@@ -50,18 +62,18 @@ def refuse(code: str, fields: Fields, path: str, expected: str) -> NoReturn:
 
 def read_id(fields: Fields, path: str, *, is_required: bool = False) -> str:
     """Return the id at `path`, checking its length. Return "" if an optional id is missing."""
-    found = fields.get(path, "")
-    if len(found) > ID_LENGTH_MAX or (is_required and not found):
-        refuse("FF01" if found else "CH21", fields, path, f"1 to {ID_LENGTH_MAX} characters")
-    return found
+    value = fields.get(path, "")
+    if len(value) > ID_LENGTH_MAX or (is_required and not value):
+        refuse("FF01" if value else "CH21", fields, path, f"1 to {ID_LENGTH_MAX} characters")
+    return value
 
 
 def read_uetr(fields: Fields, path: str) -> str:
     """Return the UETR (a payment's UUID) at `path` in lower case, or "" if there is none."""
-    found = fields.get(path, "").lower()
-    if found and not UUID4.fullmatch(found):
+    uetr = fields.get(path, "").lower()
+    if uetr and not UUID4.fullmatch(uetr):
         refuse("FF01", fields, path, "a UUID of version 4")
-    return found
+    return uetr
 
 
 def read_agent(fields: Fields, *elements: str) -> str:
@@ -76,6 +88,7 @@ def read_agent(fields: Fields, *elements: str) -> str:
 
 def is_iban(text: str) -> bool:
     """Return whether the text has the form of an IBAN and correct ISO 13616 check digits."""
+    # With its first four characters moved to the end and read as a number, an IBAN leaves 1 when divided by 97.
     return bool(_IBAN.fullmatch(text)) and int((text[4:] + text[:4]).translate(_LETTERS_AS_DIGITS)) % 97 == 1
 
 
@@ -98,17 +111,17 @@ def read_account(fields: Fields, element: str) -> str:
 
 def read_amount(fields: Fields, path: str) -> tuple[int, str]:
     """Return the amount at `path` in minor units, and its currency. Trailing zeros are allowed: 18.150 EUR is 18.15."""
-    found = _DECIMAL.fullmatch(fields.get(path, ""))
-    if found is None:
+    match = _DECIMAL.fullmatch(fields.get(path, ""))
+    if match is None:
         refuse("AM12", fields, path, "an amount like 1234.50")
     currency = fields.get(path + "@Ccy", "")
     places = money.EXPONENTS.get(currency)
     if places is None:
         refuse("AM03", fields, path + "@Ccy", "an ISO 4217 currency such as EUR")
-    decimals = (found[2] or "").rstrip("0")
+    decimals = (match[2] or "").rstrip("0")
     if len(decimals) > places:
         refuse("AM12", fields, path, f"at most {places} decimals in {currency}")
-    amount = int(f"0{found[1]}{decimals.ljust(places, '0')}")
+    amount = int(f"0{match[1]}{decimals.ljust(places, '0')}")
     if amount >= 10**AMOUNT_DIGITS_MAX:
         refuse("AM12", fields, path, f"at most {AMOUNT_DIGITS_MAX} digits")
     return amount, currency
@@ -121,8 +134,8 @@ def read_number(fields: Fields, path: str) -> Fraction | None:
 
 def read_time(fields: Fields, path: str, zone: datetime.tzinfo) -> datetime.datetime:
     """Parse the time or date at `path`. A date means the start of that day. `zone` is the default time zone."""
-    found = _DATE.fullmatch(fields.get(path, ""))
-    written = found[1] + (found[2] or "") if found else ""
+    match = _DATE.fullmatch(fields.get(path, ""))
+    written = match[1] + (match[2] or "") if match else ""
     try:
         # XML Schema allows 24:00:00 and Python does not, so parse it as 00:00:00 and add a day.
         time = datetime.datetime.fromisoformat(written.replace("T24:00:00", "T00:00:00"))
@@ -136,8 +149,8 @@ def text(value: str, length_max: int = ID_LENGTH_MAX) -> str:
     return _SPECIAL.sub(_escape, value[:length_max])
 
 
-def _escape(found: re.Match[str]) -> str:
-    return _ESCAPED.get(found[0], "\ufffd")
+def _escape(match: re.Match[str]) -> str:
+    return _ESCAPED.get(match[0], "\ufffd")
 
 
 def optional(element: str, value: str, length_max: int = ID_LENGTH_MAX) -> str:

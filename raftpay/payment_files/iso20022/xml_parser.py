@@ -5,6 +5,11 @@ are listed in the order of the schema, and a message in another order is refused
 
 Elements are matched by namespace and local name, never by prefix. Anything around the Document element, such as an
 envelope, is skipped. A DOCTYPE is refused, which rules out attacks through XML entities.
+
+When the parser reaches the Document, it builds a tree of the expected elements from the layout, and follows expat's
+events through that tree. For example, <Amt><InstdAmt Ccy="EUR">5.00</InstdAmt></Amt> in a payment gives the fields
+{"Amt/InstdAmt": "5.00", "Amt/InstdAmt@Ccy": "EUR"}. message.py validates the values. The errors here have the reason
+code FF01, "invalid file format".
 """
 
 import codecs
@@ -16,6 +21,7 @@ from xml.parsers import expat
 
 from raftpay.errors import ConfigError
 
+# A customer's order to pay, a credit transfer between banks, and the return of an earlier payment.
 ORDER: Final = "pain.001"
 TRANSFER: Final = "pacs.008"
 RETURN: Final = "pacs.004"
@@ -56,10 +62,12 @@ def agent_paths(element: str) -> tuple[str, ...]:
 
 
 def _block(*dates: str) -> tuple[str, ...]:
+    """Return the paths to read in a pain.001's block. `dates` has the execution date's, which vary by version."""
     return ("PmtInfId", "PmtMtd", "NbOfTxs", "CtrlSum", *dates, *_account("DbtrAcct"))
 
 
 _HEADER: Final = _under("GrpHdr", "MsgId", "CreDtTm", "NbOfTxs", "CtrlSum")
+# The paths of the texts that tell the payee what a payment is for. Together they become the transfer's reference.
 _REMITTANCE: Final = _under("RmtInf", "Ustrd*", "Strd*/RfrdDocInf*/Nb", "Strd*/CdtrRefInf/Ref", "Strd*/AddtlRmtInf*")
 REMITTANCE: Final = tuple(path.replace("*", "") for path in _REMITTANCE)
 
@@ -115,6 +123,7 @@ _RETURN: Final = MessageLayout(
     total="GrpHdr/TtlRtrdIntrBkSttlmAmt",
 )
 
+# Before version 8, a pain.001's execution date has no child elements.
 _ORDER_03: Final = replace(_ORDER, block=_block("ReqdExctnDt"))
 LAYOUTS: Final = {
     # The variants 002 and 003 are German national versions of pain.001.001.03.
@@ -131,8 +140,8 @@ def name_in(namespace: str) -> str:
 
     The type may be anywhere in the namespace, because national variants add their own text around it.
     """
-    found = re.search(r"[a-z]{4}\.[0-9]{3}\.[0-9]{3}\.[0-9]{2}", namespace)
-    return found[0] if found else ""
+    match = re.search(r"[a-z]{4}\.[0-9]{3}\.[0-9]{3}\.[0-9]{2}", namespace)
+    return match[0] if match else ""
 
 
 DEPTH_MAX: Final = 64
@@ -141,9 +150,11 @@ PAYMENT_BYTES_MAX: Final = 1 << 20
 # The most distinct names of elements, attributes and namespaces in a message, since expat keeps each in memory. The
 # largest ISO 20022 schema has fewer than 500.
 NAMES_MAX: Final = 5000
+# The limit for the total length of those names.
 NAME_BYTES_MAX: Final = 1 << 20
 _PIECE_BYTES: Final = 1 << 16
 
+# Matches the start of an XML file, after any byte order mark: "<?xml", "<!", "<Document", or a tag with "xmlns".
 _XML: Final = re.compile(rb"(\xef\xbb\xbf|\xff\xfe|\xfe\xff)?\s*<(\?xml|!|[\w:.-]*Document\b|[\w:.-]+\s[^>]*xmlns)")
 _UTF16_DECLARED: Final = re.compile(rb"<\?xml[^>]*utf-16", re.IGNORECASE)
 
@@ -161,6 +172,7 @@ class MessageError(ConfigError):
     @property
     def advice(self) -> str:
         """The reason for the sender, usually with advice to resend under the same MsgId. A new one could pay twice."""
+        # The errors for a used MsgId (DU01) and for one that cannot be recorded (NARR) have their own advice.
         return f"{self}" if self.code in ("DU01", "NARR") else f"{self}. Send it corrected, under the same MsgId"
 
 
@@ -182,13 +194,14 @@ class _Element:
     rank: int = 0
     may_repeat: bool = False
     children: dict[str, "_Element"] = field(default_factory=dict)
-    # The rank of the child that was seen most recently, to check the order of elements.
+    # The rank of the child that was seen most recently, or -1 before the first, to check the order of elements.
     last: int = -1
     # The element's text is stored in `fields[path]`. The path is "" if the element has children instead of text.
     path: str = ""
     fields: Fields = field(default_factory=dict)
     # If the element is a payment or a block, the dict that collects its values until the element ends.
     part: Fields | None = None
+    # The line on which that payment or block begins.
     line: int = 0
 
 
@@ -204,22 +217,29 @@ class MessageParser:
     """
 
     def __init__(self) -> None:
+        # The message's type and version, such as pain.001.001.09.
         self.name = ""
         self.layout: MessageLayout | None = None
         self.header: Fields = {}
+        # The values of the block and the payment that are being read.
         self._block: Fields = {}
         self._payment: Fields = {}
-        self._parts: list[MessagePart] = []
+        # The parts that are complete and not yet yielded.
+        self._ready_parts: list[MessagePart] = []
+        # The pieces of the current element's text.
         self._text: list[str] = []
+        # expat interns every name in this dict, so its size shows how many names expat keeps.
         self._names: dict[str, str] = {}
         # expat prefixes the names of elements in the message's own namespace with this string.
-        self._own = ""
+        self._namespace_prefix = ""
         # Placeholders for three kinds of unread element: those outside the Document, those inside it that the layout
         # does not list, and those inside SplmtryData, where anything is allowed.
         self._outside = _Element()
         self._skipped = _Element()
-        self._free = _Element()
-        self._open = [self._outside]
+        self._supplementary = _Element()
+        # The stack of the elements that have begun and not ended.
+        self._open_elements = [self._outside]
+        # The number of lines that were stripped from the file's start. It is added to expat's line numbers.
         self._blank_lines = 0
 
     def parts(self, file: BinaryIO) -> Iterator[MessagePart]:
@@ -228,9 +248,9 @@ class MessageParser:
         unfinished_bytes = 0
         while True:
             self._feed(piece)
-            unfinished_bytes = 0 if self._parts else unfinished_bytes + len(piece)
-            yield from self._parts
-            self._parts.clear()
+            unfinished_bytes = 0 if self._ready_parts else unfinished_bytes + len(piece)
+            yield from self._ready_parts
+            self._ready_parts.clear()
             if unfinished_bytes > PAYMENT_BYTES_MAX:
                 self._refuse(f"more than {PAYMENT_BYTES_MAX >> 20} MiB without a complete payment")
             if len(self._names) > NAMES_MAX or sum(map(len, self._names)) > NAME_BYTES_MAX:
@@ -247,6 +267,7 @@ class MessageParser:
         encoding = None
         if piece.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
             encoding = "utf-16"
+        # UTF-16 would have zero bytes here.
         elif b"\0" not in piece[:4]:
             start = piece.removeprefix(codecs.BOM_UTF8).lstrip()
             if piece.startswith(codecs.BOM_UTF8) or _UTF16_DECLARED.match(start):
@@ -262,6 +283,7 @@ class MessageParser:
         return piece
 
     def _feed(self, piece: bytes) -> None:
+        """Parse the next piece of the file. An empty piece means that the file has ended."""
         try:
             self._expat.Parse(piece, not piece)
         except expat.ExpatError as error:
@@ -276,17 +298,18 @@ class MessageParser:
         raise MessageError("FF01", f"line {self._expat.CurrentLineNumber + self._blank_lines}: {reason}")
 
     def _start(self, name: str, attributes: dict[str, str]) -> None:
-        parent = self._open[-1]
+        """Handle a start tag. expat gives `name` as the namespace, a space and the local name."""
+        parent = self._open_elements[-1]
         element = parent.children.get(name)
         if element is None:
-            self._open.append(self._other(name, parent))
+            self._open_elements.append(self._unread_element(name, parent))
             return
         if element.rank <= parent.last and not (element.may_repeat and element.rank == parent.last):
             how = "repeated" if element.rank == parent.last else "out of the schema's order"
             self._refuse(f"{element.name} is {how} in {parent.name}")
         parent.last = element.rank
         element.last = -1
-        self._open.append(element)
+        self._open_elements.append(element)
         if element.path:
             # Collect text only inside the elements that are read, so that whitespace elsewhere costs no callbacks.
             self._expat.CharacterDataHandler = self._text.append
@@ -296,28 +319,31 @@ class MessageParser:
             element.line = self._expat.CurrentLineNumber + self._blank_lines
 
     def _end(self, _name: str) -> None:
-        element = self._open.pop()
+        """Handle an end tag: store the element's text, or complete a payment or block."""
+        element = self._open_elements.pop()
         if path := element.path:
             self._expat.CharacterDataHandler = None
             text = "".join(self._text).strip()
             fields = element.fields
             self._text.clear()
+            # The texts of a repeated element, such as several lines of remittance text, are joined with spaces.
             fields[path] = f"{fields[path]} {text}" if path in fields else text
         elif element.part is not None:
             payment = self._payment.copy() if element.part is self._payment else None
-            self._parts.append(MessagePart(element.line, self._block.copy(), payment))
+            self._ready_parts.append(MessagePart(element.line, self._block.copy(), payment))
             element.part.clear()
 
-    def _other(self, name: str, parent: _Element) -> _Element:
+    def _unread_element(self, name: str, parent: _Element) -> _Element:
         """Return a placeholder for an element that is not read. Raises MessageError if it is not allowed here."""
-        if len(self._open) > DEPTH_MAX:
+        if len(self._open_elements) > DEPTH_MAX:
             self._refuse(f"elements are nested more than {DEPTH_MAX} deep")
         if parent is self._outside:
             namespace, _, local = name.rpartition(" ")
-            return self._document(namespace) if local == "Document" else parent
-        if parent is self._free or name.endswith(" SplmtryData"):
-            return self._free
-        if not name.startswith(self._own) or parent.path or parent.name == "Document":
+            return self._begin_document(namespace) if local == "Document" else parent
+        if parent is self._supplementary or name.endswith(" SplmtryData"):
+            return self._supplementary
+        # Unknown elements are skipped, but not from another namespace, inside a value, or directly in the Document.
+        if not name.startswith(self._namespace_prefix) or parent.path or parent.name == "Document":
             self._refuse_element(name, parent)
         return self._skipped
 
@@ -325,38 +351,43 @@ class MessageParser:
         namespace, _, local = name.rpartition(" ")
         if local == "Signature":
             self._refuse("it is signed, and raftpay cannot verify signatures: verify it, then send it without")
-        if not name.startswith(self._own):
+        if not name.startswith(self._namespace_prefix):
             self._refuse(f"{local[:40]} is in the namespace {namespace[:80]!r}: expected that of the Document")
         self._refuse(f"{self.name} has no {local[:40]} in {parent.name}")
 
-    def _document(self, namespace: str) -> _Element:
+    def _begin_document(self, namespace: str) -> _Element:
+        """Choose the layout by the Document's namespace, and return the tree of the elements that it expects."""
         if self.layout is not None:
             self._refuse("there is a second Document: send each message by itself")
         self.name = name_in(namespace)
-        self._own = f"{namespace} "
+        self._namespace_prefix = f"{namespace} "
         layout = self.layout = LAYOUTS.get(self.name)
         if layout is None:
             self._refuse(f"it is {self.name or f'in the namespace {namespace[:80]!r}'}: expected {EXPECTED}")
         document = _Element("Document")
-        parent = self._add(document, layout.root)
+        parent = self._add_path(document, layout.root)
         self._add_values(parent, layout.header, self.header)
         if layout.block_element:
-            parent = self._add(parent, layout.block_element + "*")
+            parent = self._add_path(parent, layout.block_element + "*")
             parent.part = self._block
             self._add_values(parent, layout.block, self._block)
-        parent = self._add(parent, layout.payment_element + "*")
+        parent = self._add_path(parent, layout.payment_element + "*")
         parent.part = self._payment
         self._add_values(parent, layout.payment, self._payment)
         return document
 
     def _add_values(self, parent: _Element, paths: tuple[str, ...], fields: Fields) -> None:
+        """Add an element for each path below `parent`, whose text is to be stored in `fields`."""
         for path in paths:
-            element = self._add(parent, path)
+            element = self._add_path(parent, path)
             element.path = path.replace("*", "")
             element.fields = fields
 
-    def _add(self, parent: _Element, path: str) -> _Element:
+    def _add_path(self, parent: _Element, path: str) -> _Element:
+        """Add the missing elements of `path` below `parent`, and return the last element of the path."""
         for step in path.split("/"):
             name = step.removesuffix("*")
-            parent = parent.children.setdefault(self._own + name, _Element(name, len(parent.children), name != step))
+            parent = parent.children.setdefault(
+                self._namespace_prefix + name, _Element(name, len(parent.children), name != step)
+            )
         return parent
