@@ -1,4 +1,9 @@
-"""The `raftpay account` commands, which open, show, list, freeze and update accounts."""
+"""The `raftpay account` commands, which open, show, list, freeze and update accounts.
+
+Each command returns its exit code. `emit` prints a result as JSON with --json, and otherwise as text. After a change,
+`settings.mark_done` fixes the exit code, so that a failure to print cannot make a script repeat the change. `account
+load` and `account close` are defined beside the commands whose code they share.
+"""
 
 from collections.abc import Iterator
 from typing import Any, Final
@@ -34,9 +39,11 @@ from raftpay_cli.payments.transaction import close
 from raftpay_cli.settings import CliSettings
 
 LIST_LIMIT: Final = 100
-_OWN_UNIT: Final = (
+# The advice for a currency that neither ISO 4217 nor the ledger knows.
+_OWN_UNIT_ADVICE: Final = (
     "If it is your own unit, record its decimals with `raftpay unit set`, or count it in whole numbers: --own-currency"
 )
+# Maps an option of `create` to the account flag that it sets.
 _FLAGS: Final = {"no_overdraft": "debits_must_not_exceed_credits", "no_surplus": "credits_must_not_exceed_debits"}
 
 
@@ -76,11 +83,13 @@ def create(
     """
     flags = [flag for option, flag in _FLAGS.items() if given[option]]
     with open_client(settings, follows_switch=True) as client:
-        recorded = {} if currency in FIXED else client.units()
+        # ISO 4217 fixes the decimals of its currencies. Those of any other unit may be recorded in the ledger.
+        recorded_units = {} if currency in FIXED else client.units()
         if own_currency:
-            check_agree({currency: 0}, recorded)
-        elif currency not in recorded:
-            money.check_listed(currency, otherwise=_OWN_UNIT)
+            # --own-currency means no decimals, which must not contradict the ledger's record.
+            check_agree({currency: 0}, recorded_units)
+        elif currency not in recorded_units:
+            money.check_listed(currency, otherwise=_OWN_UNIT_ADVICE)
         if given["overdraft_limit"] is not None:
             given["overdraft_limit"] = parse_account_amount(
                 account_id, currency, given["overdraft_limit"], is_minor=minor
@@ -105,7 +114,7 @@ def show_account(settings: CliSettings, account_id: str) -> int:
         record = client.lookup_accounts([account_id])[0]
     if record is None:
         return report_not_found("account", account_id, settings)
-    emit(record_json(record), is_json=settings.is_json, table=lambda: [key_value_table(_facts(record))])
+    emit(record_json(record), is_json=settings.is_json, table=lambda: [key_value_table(_detail_rows(record))])
     return ExitCode.OK
 
 
@@ -122,15 +131,15 @@ def list_accounts(settings: CliSettings, /, metadata: dict[str, str], limit: int
     shows_all = settings.is_json or filters["prefix"]
     with open_client(settings, follows_switch=True) as client:
 
-        def shown(query: AccountsQuery) -> Iterator[AccountRecord]:
+        def iter_shown_accounts(query: AccountsQuery) -> Iterator[AccountRecord]:
             accounts = client.iter_accounts(query)
             if shows_all:
                 return accounts
             return (account for account in accounts if not account.id.startswith(SYSTEM_PREFIX))
 
-        records, has_more = fetch_up_to(shown, AccountsQuery(metadata=metadata or None, **filters), limit)
+        records, has_more = fetch_up_to(iter_shown_accounts, AccountsQuery(metadata=metadata or None, **filters), limit)
     value = {"accounts": [record_json(record) for record in records], "has_more": has_more}
-    emit(value, is_json=settings.is_json, table=lambda: [_table(records)])
+    emit(value, is_json=settings.is_json, table=lambda: [_accounts_table(records)])
     if has_more:
         say(f"There are more than {limit}: narrow it down with --prefix, --currency, --status, or raise --limit.")
     return ExitCode.OK
@@ -182,6 +191,7 @@ def update(settings: CliSettings, account_id: str, metadata: dict[str, str], rem
     if both := metadata.keys() & set(removed):
         raise click.UsageError(f"set {min(both)}, or remove it?")
     with open_client(settings, follows_switch=True) as client:
+        # The value None removes a key.
         outcome = client.update_account(account_id, {**metadata, **dict.fromkeys(removed)})
         return _report_action(settings, outcome, account_id, action="update", done="updated")
 
@@ -189,6 +199,7 @@ def update(settings: CliSettings, account_id: str, metadata: dict[str, str], rem
 def _operate(
     settings: CliSettings, action: OperatorAction, account_id: str, *, done: str, overdraft_limit: int = 0
 ) -> int:
+    """Apply an operator's action to an account, and return the exit code. `done` completes "ACCOUNT is …"."""
     with open_client(settings, follows_switch=True) as client:
         outcome = client.operate(action, account_id, overdraft_limit=overdraft_limit)
         return _report_action(settings, outcome, account_id, action=action.name.lower(), done=done)
@@ -197,6 +208,10 @@ def _operate(
 def _report_action(
     settings: CliSettings, outcome: Outcome[OperatorResult], account_id: str, *, action: str, done: str
 ) -> int:
+    """Print an action's outcome, and return the exit code.
+
+    `action` is the action's name in JSON, and `done` completes the sentence "ACCOUNT is …".
+    """
     if outcome.is_ok:
         settings.mark_done(f"{account_id} is {done}.")
     value = {**result_json(account_id, outcome.result, outcome.timestamp), "action": action}
@@ -205,7 +220,9 @@ def _report_action(
     return ExitCode.OK if outcome.is_ok else report_refusal(account_id, outcome.result)
 
 
-def _facts(record: AccountRecord) -> Iterator[tuple[str, str | Text]]:
+def _detail_rows(record: AccountRecord) -> Iterator[tuple[str, str | Text]]:
+    """Yield the (label, text) rows of `account show`."""
+
     def amount(minor: int) -> str:
         return format_money(minor, record.currency)
 
@@ -217,15 +234,15 @@ def _facts(record: AccountRecord) -> Iterator[tuple[str, str | Text]]:
     flags = AccountFlag(record.flags)
     if flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS:
         yield "overdraft", f"up to {amount(record.overdraft_limit)}"
-        free = record.available or 0
-        yield "available", amount(free) if record.status == "open" else f"nothing while it is {record.status}"
+        available = record.available or 0
+        yield "available", amount(available) if record.status == "open" else f"nothing while it is {record.status}"
     if flags:
         yield "flags", ", ".join(names_of(AccountFlag, flags))
     yield from label_rows(record)
     yield "created", format_time(record.created_at) + (f" by {record.by}" if record.by else "")
 
 
-def _table(records: list[AccountRecord]) -> Table:
+def _accounts_table(records: list[AccountRecord]) -> Table:
     # The table shows only these amounts, so that it fits 80 columns. `account show` and --json have the rest.
     numbers = ["balance", "pending in", "pending out", "overdraft"]
     shown = table("account", "currency", "status", *numbers, right=numbers, whole=["currency", "status"])

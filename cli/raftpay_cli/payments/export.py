@@ -1,4 +1,9 @@
-"""The command `raftpay export`, which writes the ledger's history as Parquet tables for query engines."""
+"""The command `raftpay export`, which writes the ledger's history as Parquet tables for query engines.
+
+The *source* is a backup (--from), a data directory (--data), or by default the files of one of the cluster's nodes. The
+*target* is the folder or bucket that gets the tables. raftpay.analytics.export does the work. This module opens the
+source, and warns if the source may lack recent transfers.
+"""
 
 import time
 from collections.abc import Callable, Sequence
@@ -79,39 +84,42 @@ def export(
         raise click.UsageError("--node, --data and --from exclude each other")
     if url is None and (identity is not None or founding is not None):
         raise click.UsageError("--identity and --founding are for a backup: add --from")
+    # The end is exclusive. Without --until, it lies beyond every possible time.
     until_ns = TIME_MAX + 1 if until is None else parse_period_end(until, "'--until'")
     # The reasons why this source may lack recent transfers.
     doubts = list[str]()
+    # Whether a leader has said what is committed, so that the source's end is known to be the ledger's.
     is_current = False
     if url is not None:
-        opening = _backup(settings, url, identity, founding)
+        source_context = _open_backup(settings, url, identity, founding)
     elif data is not None:
-        opening = node_source(data, None)
+        source_context = node_source(data, None)
     else:
         view = settings.view(timeout_s=LONG_TIMEOUT_S)
-        opening = node_source(data_directory(view, settings.data_directories(), node), view.leader)
+        source_context = node_source(data_directory(view, settings.data_directories(), node), view.leader)
         is_current = view.leader is not None
         if not is_current:
             doubts.append("No leader answered: other nodes may have later transfers.")
     store = exporting.open_target(target)
-    with opening as source:
+    with source_context as source:
         if source.is_copy and refuse_copy:
             raise ConfigError("this is a test copy, whose payments are not real. To export it, leave out --refuse-copy")
         if source.is_copy:
             say("This is a test copy: payments that were made in it are not real.")
-        done = exporting.export(source, store, until_ns, _progress(), internal=not no_internal)
+        result = exporting.export(source, store, until_ns, _progress_printer(), internal=not no_internal)
         if source.doubt:
             doubts.append(source.doubt)
     code = ExitCode.OK
     notes = list[str]()
-    if done.until_ns > min(until_ns, source.until):
+    # `result.until_ns` is how far the target now reaches, including what earlier runs have exported.
+    if result.until_ns > min(until_ns, source.until):
         notes.append("The target was already exported beyond that point. Rows are never removed from it.")
-    if done.until_ns < until_ns:
-        code, early_end = _judge_early_end(done.until_ns, doubts, has_until=until is not None, is_current=is_current)
+    if result.until_ns < until_ns:
+        code, early_end = _judge_early_end(result.until_ns, doubts, has_until=until is not None, is_current=is_current)
         notes += early_end
-    if done.files:
-        settings.mark_done(f"The history is exported up to {format_time(done.until_ns)}.", code)
-    _show(done, is_json=settings.is_json)
+    if result.files:
+        settings.mark_done(f"The history is exported up to {format_time(result.until_ns)}.", code)
+    _print_result(result, is_json=settings.is_json)
     for note in notes:
         say(note)
     return code
@@ -120,9 +128,11 @@ def export(
 def _judge_early_end(
     end_ns: int, doubts: Sequence[str], *, has_until: bool, is_current: bool
 ) -> tuple[ExitCode, list[str]]:
-    """Return the exit code and the notes for a history that ends before --until, or for any history without it.
+    """Return the exit code and the notes for an export that ends at `end_ns`, before the requested end.
 
-    `is_current` says that a leader has confirmed the end. An end before --until is then a mere note, and no doubt.
+    Without --until (`has_until`), every export does. `doubts` are the reasons why recent transfers may be missing, and
+    any doubt gives the exit code INCOMPLETE. Ending before --until is such a doubt too, unless a leader has confirmed
+    that the ledger ends there (`is_current`).
     """
     notes = []
     if has_until:
@@ -137,49 +147,50 @@ def _judge_early_end(
     return ExitCode.INCOMPLETE, [*notes, warning]
 
 
-def _backup(
+def _open_backup(
     settings: CliSettings, url: str, identity: Path | None, founding: str | None
 ) -> AbstractContextManager[ExportSource]:
     """Open the backup at `url` for export. If several clusters back up there, --config or --founding must pick one."""
     backups = open_backups(url, identity)
     bootstrap_id = None if founding is None else parse_bootstrap_id(founding)
     histories = backups.histories(is_whole=False)
-    ids = sorted({history.cluster_id for history in histories if bootstrap_id in (None, history.bootstrap_id)})
-    if not ids:
+    cluster_ids = sorted({history.cluster_id for history in histories if bootstrap_id in (None, history.bootstrap_id)})
+    if not cluster_ids:
         raise Rejected(f"there is no such backup at {url}. `raftpay backup list` shows what is there")
-    if len(ids) > 1 and settings.config is None:
-        raise ConfigError(f"there are backups of {', '.join(ids)}. Choose one with --config or --founding")
-    cluster_id = ids[0] if settings.config is None else settings.cluster().cluster_id
+    if len(cluster_ids) > 1 and settings.config is None:
+        raise ConfigError(f"there are backups of {', '.join(cluster_ids)}. Choose one with --config or --founding")
+    cluster_id = cluster_ids[0] if settings.config is None else settings.cluster().cluster_id
     history = backups.history(cluster_id, bootstrap_id, is_whole=False)
     report_damage(backups)
-    of_cluster = [other for other in histories if other.cluster_id == cluster_id]
-    for warning in other_ledgers(of_cluster, {history.bootstrap_id}):
+    cluster_histories = [other for other in histories if other.cluster_id == cluster_id]
+    for warning in other_ledgers(cluster_histories, {history.bootstrap_id}):
         say(warning)
     say(f"Rebuilding the ledger of {cluster_id} up to entry {history.end:,}")
     return backup_source(backups, history, say)
 
 
-def _progress() -> Callable[[exporting.ExportResult], None]:
+def _progress_printer() -> Callable[[exporting.ExportResult], None]:
+    """Return a callback that prints how far the export has come, at most every few seconds."""
     printed_s = time.monotonic()
 
-    def report(done: exporting.ExportResult) -> None:
+    def report(result: exporting.ExportResult) -> None:
         nonlocal printed_s
         if time.monotonic() - printed_s >= _PROGRESS_EVERY_S:
             printed_s = time.monotonic()
-            say(f"{done.rows['transfers']:,} transfers written, up to {format_time(done.until_ns)}")
+            say(f"{result.rows['transfers']:,} transfers written, up to {format_time(result.until_ns)}")
 
     return report
 
 
-def _show(done: exporting.ExportResult, *, is_json: bool) -> None:
+def _print_result(result: exporting.ExportResult, *, is_json: bool) -> None:
     lines = [
-        ("complete up to", format_time(done.until_ns)),
-        *((f"new {table.replace('_', ' ')}", f"{count:,}") for table, count in done.rows.items()),
-        ("new files", f"{done.files:,}"),
+        ("complete up to", format_time(result.until_ns)),
+        *((f"new {table.replace('_', ' ')}", f"{count:,}") for table, count in result.rows.items()),
+        ("new files", f"{result.files:,}"),
     ]
-    emit(asdict(done), is_json=is_json, table=lambda: [key_value_table(lines)])
-    if done.missing_tables:
+    emit(asdict(result), is_json=is_json, table=lambda: [key_value_table(lines)])
+    if result.missing_tables:
         say(
-            f"Warning: these tables had no file: {', '.join(done.missing_tables)}. If files were moved or deleted, "
+            f"Warning: these tables had no file: {', '.join(result.missing_tables)}. If files were moved or deleted, "
             "their rows are not exported again. Put them back, or export to a new folder or prefix."
         )

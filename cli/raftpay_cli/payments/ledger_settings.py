@@ -2,6 +2,9 @@
 
 `unit` records the decimals of currencies that ISO 4217 does not define. `period` closes past days for accounting, and
 sets the time zone in which the ledger's days end.
+
+The ledger's `PeriodLock` has the last closed day, if any, and that time zone's offset from UTC. Recording a unit and
+closing a period cannot be undone, so those commands ask for an extra option where a mistake is likely.
 """
 
 import re
@@ -45,19 +48,20 @@ def set_unit(settings: CliSettings, code: str, decimals: int, in_use: bool) -> i
     From then on commands and files read and show the unit's amounts with these decimals, even in closed periods. Needs
     the role controller.
     """
-    setting_of(code, decimals)
-    smallest = f"{money.format(1, code, exponent=decimals)} {code}"
+    setting_of(code, decimals)  # This only validates the arguments, before the cluster is asked.
+    minor_unit = f"{money.format(1, code, exponent=decimals)} {code}"
     with open_client(settings, follows_switch=True) as client:
-        changes_reading = decimals and code not in client.units()
-        if changes_reading and not in_use and _has_accounts(client, code):
+        # A unit without recorded decimals is shown in whole numbers. With 2 decimals, a stored 150 then shows as 1.50.
+        changes_display = decimals and code not in client.units()
+        if changes_display and not in_use and _has_accounts(client, code):
             raise ConfigError(
                 f"{code} already has accounts. No stored amount changes, so what is shown as 1 {code} today will read "
-                f"{smallest}, permanently and in closed periods too. If that is right, add --in-use"
+                f"{minor_unit}, permanently and in closed periods too. If that is right, add --in-use"
             )
         client.set_unit(code, decimals)
-        settings.mark_done(message := f"{code} has {decimals} decimals: its minor unit is {smallest}.")
-        if changes_reading and in_use:
-            warn(f"what was shown as 1 {code} now reads {smallest}, also in the reports of closed periods.")
+        settings.mark_done(message := f"{code} has {decimals} decimals: its minor unit is {minor_unit}.")
+        if changes_display and in_use:
+            warn(f"what was shown as 1 {code} now reads {minor_unit}, also in the reports of closed periods.")
     emit({"code": code, "decimals": decimals}, is_json=settings.is_json, table=lambda: [message])
     return ExitCode.OK
 
@@ -109,21 +113,25 @@ def close(settings: CliSettings, day: str, confirm: str | None, mid_month: bool)
     """
     with as_usage_errors(day="DAY"):
         through = day_of(day, "day")
-        again = None if confirm is None else day_of(confirm, "confirm")
+        confirmed_day = None if confirm is None else day_of(confirm, "confirm")
     with open_client(settings, follows_switch=True) as client:
         lock = client.period()
+        # A day that is closed already needs no confirmation, and nothing changes.
         if (closed := lock.closed_through) and through <= closed:
             return _print_lock(settings, lock)
-        if again is None and through >= client.clock().now.date():
+        # Without --confirm, only say why the day cannot be closed, or what closing it would do.
+        if confirmed_day is None and through >= client.clock().now.date():
             raise ConfigError(f"nothing was closed. {through} is not over yet in {_zone(lock)}: name an earlier day")
-        if again is None:
+        if confirmed_day is None:
             days = f"the {(through - closed).days} days from {closed + timedelta(1)}" if closed else "all days"
-            more = "" if mid_month or through.day == monthrange(through.year, through.month)[1] else " --mid-month"
+            mid_month_option = (
+                "" if mid_month or through.day == monthrange(through.year, through.month)[1] else " --mid-month"
+            )
             raise ConfigError(
                 f"nothing was closed. This would close {days} through {through:%A, %d %B %Y}, in {_zone(lock)}, "
-                f"permanently. If that is right, add --confirm {through}{more}"
+                f"permanently. If that is right, add --confirm {through}{mid_month_option}"
             )
-        client.close_period(through, confirm=again, mid_month=mid_month)
+        client.close_period(through, confirm=confirmed_day, mid_month=mid_month)
         settings.mark_done(_describe_lock(lock := PeriodLock(through, lock.offset_minutes)))
     return _print_lock(settings, lock)
 
@@ -140,6 +148,7 @@ def set_offset(settings: CliSettings, offset: str) -> int:
     the offset cannot change. Needs the role controller.
     """
     match = re.fullmatch(r"[+-](?P<hours>[0-9]{2}):(?P<minutes>[0-5][0-9])", offset)
+    # Times of the form HH:MM can be compared as text.
     if match is None or offset[1:] > "14:00":
         raise click.BadParameter(f"found {offset!r}, expected -14:00 to +14:00, such as +01:00", param_hint="OFFSET")
     with open_client(settings, follows_switch=True) as client:

@@ -1,6 +1,10 @@
 """The commands `raftpay pay` and `raftpay account load`, which load a file of payments or accounts into the ledger.
 
 raftpay.payment_files does the work. This module turns options into PayOptions, and the result into an exit code.
+
+`given` is the dict of all options as click has parsed them. `account load` lacks --run, --key, --rest and
+--retry-refused, so those are read with `get`. A `Layout` holds the options that say how to read a table, and a
+*profile* is a TOML file with such options.
 """
 
 import asyncio
@@ -175,6 +179,7 @@ def load(settings: CliSettings, /, file: Path, **given: Any) -> int:
 def _options(settings: CliSettings, file: Path, noun: Noun, given: dict[str, Any]) -> PayOptions:
     if given["strict"] and given["skip_malformed"]:
         raise click.UsageError("--strict and --skip-malformed cannot be combined")
+    # An explicit --run "" differs from no --run: the earliest build accepted "" as a name.
     is_run_given = click.get_current_context().get_parameter_source("run") is ParameterSource.COMMANDLINE
     return PayOptions(
         path=file,
@@ -192,13 +197,14 @@ def _options(settings: CliSettings, file: Path, noun: Noun, given: dict[str, Any
         own_currencies=given["own_currencies"],
         skips_malformed=given["skip_malformed"],
         may_ignore_columns=given["ignore_columns"],
-        exponents=_exponents(given["exponents"]),
+        exponents=_parse_exponents(given["exponents"]),
         is_run_empty=is_run_given and not given["run"],
         layout=_layout(given),
     )
 
 
 def _layout(given: dict[str, Any]) -> Layout:
+    """Return the profile's layout, or the default one, with the command line's options applied on top."""
     layout = read_profile(given["profile"]) if given["profile"] else Layout()
     if given["profile"] and layout == Layout():
         warn(f"the profile {given['profile']} changes no setting, so the defaults are used.")
@@ -206,31 +212,34 @@ def _layout(given: dict[str, Any]) -> Layout:
     overrides["ignore"] = (*layout.ignore, *given["ignore"])
     overrides["key"] = given.get("key") or layout.key
     for name in ("map", "set"):
+        # In --map amount=Betrag, "amount" is our name for the column, and "Betrag" is theirs.
         pairs = [text.partition("=") for text in given[name]]
         for ours, equals, _ in pairs:
-            if not equals or [each[0] for each in pairs].count(ours) > 1:
+            if not equals or [pair[0] for pair in pairs].count(ours) > 1:
                 raise ConfigError(f"--{name} {ours}: expected each column once, as in --{name} currency=…")
         overrides[name] = getattr(layout, name) | {ours: theirs for ours, _, theirs in pairs}
     return msgspec.structs.replace(layout, **overrides)
 
 
-def _exponents(texts: Sequence[str]) -> dict[str, int]:
+def _parse_exponents(texts: Sequence[str]) -> dict[str, int]:
+    """Return the number of decimals by currency, from options such as --exponent BTC=8."""
     exponents: dict[str, int] = {}
-    for code, places in map(_exponent, texts):
+    for code, places in map(_parse_exponent, texts):
         if exponents.get(code, places) != places:
             warn(f"--exponent gives {code} both {exponents[code]} and {places} decimals. Only the last one is used.")
         exponents[code] = places
     return exponents
 
 
-def _exponent(text: str) -> tuple[str, int]:
-    found = re.fullmatch(r"([^=]+)=([0-9]{1,9})", text)
-    if found is None:
+def _parse_exponent(text: str) -> tuple[str, int]:
+    match = re.fullmatch(r"([^=]+)=([0-9]{1,9})", text)
+    if match is None:
         raise ConfigError(f"--exponent {text!r}: expected CODE=N with N from 0 to {money.EXPONENT_MAX}, like BTC=8")
-    return found[1], int(found[2])
+    return match[1], int(match[2])
 
 
 def _process_file(settings: CliSettings, options: PayOptions, given: dict[str, Any]) -> int:
+    """Send the file, or only read it with --check. Print the summary, and return the exit code."""
     if given["check"]:
         options = _with_units_and_clock(settings, options)
         summary = check_file(options)
@@ -258,30 +267,30 @@ def _process_file(settings: CliSettings, options: PayOptions, given: dict[str, A
 
 def _with_units_and_clock(settings: CliSettings, options: PayOptions) -> PayOptions:
     """Add the cluster's currencies and time to the options, if it answers. --check then parses as a real run would."""
-    found = None
+    units_and_clock = None
     with suppress(ConfigError):
-        reach = replace(options, addresses=settings.configured_addresses(), certificate=settings.certificate())
-        found = asyncio.run(try_units_and_clock(reach))
-    units, clock = found or ({}, None)
+        with_cluster = replace(options, addresses=settings.configured_addresses(), certificate=settings.certificate())
+        units_and_clock = asyncio.run(try_units_and_clock(with_cluster))
+    units, clock = units_and_clock or ({}, None)
     return replace(options.with_units(units), clock=clock)
 
 
 async def _run(options: PayOptions) -> PayRun:
     """Run the payments with a progress bar. The first Ctrl-C stops the run cleanly, and the second stops it at once."""
-    with progress(options.path.name) as shown:
-        run = PayRun(options, on_acknowledged=shown.acknowledged, on_notice=shown.notice)
+    with progress(options.path.name) as display:
+        run = PayRun(options, on_acknowledged=display.acknowledged, on_notice=display.notice)
         task = asyncio.ensure_future(run.pay())
-        with stop_on_interrupt(task, run.stop, shown.notice), suppress(asyncio.CancelledError):
+        with stop_on_interrupt(task, run.stop, display.notice), suppress(asyncio.CancelledError):
             await task
         return run
 
 
 def _exit_code(summary: Summary) -> ExitCode:
-    if summary.ending == "done_before":
+    if summary.ending == "done_before":  # An earlier run had done everything.
         return ExitCode.DONE_BEFORE
     if summary.ending == "stopped":
         return ExitCode.INTERRUPTED
-    if summary.ending == "refused":
+    if summary.ending == "refused":  # The cluster took no more requests from this client.
         return ExitCode.OUTCOME_UNKNOWN
     if summary.ending == "no_majority":
         return ExitCode.OUTCOME_UNKNOWN if summary.may_have_happened else ExitCode.NOT_COMMITTED

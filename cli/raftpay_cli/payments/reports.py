@@ -1,6 +1,10 @@
 """The reporting commands: `raftpay balances` sums accounts by prefix, and `raftpay statement` prints a statement.
 
 A statement is printed page by page as it arrives from the cluster, so a long one needs little memory.
+
+Both reports go either by *booking* time, when the ledger made a transfer, or by *value* date, the day on which it
+counts for accounting. A report is *final* if it can never change, which takes value dates in a closed period. The
+`PeriodLock` has the last closed day and the offset of the ledger's days from UTC.
 """
 
 import io
@@ -80,6 +84,7 @@ def balances(
     if settings.is_json and form != "text":
         raise click.UsageError(f"--json and --format {form} cannot be combined")
     limit = None if settings.is_json or form == "csv" else _TABLE_GROUPS_MAX
+    # --zone applies only to booking times. Value dates are days of the ledger.
     if by == "booking":
         (at,) = in_zone(settings, zone, at)
     with as_usage_errors():
@@ -118,9 +123,10 @@ def _balances_json(sheet: BalanceSheet, finality: Finality) -> dict[str, Any]:
 
 def _is_register(line: GroupTotals) -> bool:
     """Return whether this row sums only the empty accounts in which `raftpay pay` records the files it has paid."""
-    own = sum(name.startswith(line.group) for name in (FILES_ACCOUNT, RUNS_ACCOUNT))
+    # Count how many of those two accounts fall into this row's group.
+    register_accounts = sum(name.startswith(line.group) for name in (FILES_ACCOUNT, RUNS_ACCOUNT))
     sums = line.debits_pending, line.debits_posted, line.credits_pending, line.credits_posted
-    return line.currency == NO_CURRENCY and line.accounts == own and not any(sums)
+    return line.currency == NO_CURRENCY and line.accounts == register_accounts and not any(sums)
 
 
 def _balance_tables(sheet: BalanceSheet, query: BalancesQuery, notice: str) -> Iterator[Table | str]:
@@ -142,7 +148,8 @@ def _balance_tables(sheet: BalanceSheet, query: BalancesQuery, notice: str) -> I
         yield f"These are only the first {_TABLE_GROUPS_MAX:,} groups. --format csv has all."
 
 
-# The alignment of each column of a text statement, as in a format string.
+# The alignment of each column of a text statement, as in a format string: time, out, in, balance, transfer, with, kind
+# and code. The last column, the reference, is not padded.
 _ALIGNMENTS: Final = "<>>><<<>"
 
 
@@ -180,6 +187,7 @@ def statement(
         if account is None:
             return report_not_found("account", account_id, settings)
         lock = client.period()
+        # Only camt.053 needs the ledger's time.
         now_ns = 0
         if by == "value":
             with as_usage_errors():
@@ -199,7 +207,8 @@ def statement(
             _write_csv(report, time_range)
         else:
             _write_camt(report, now_ns)
-    if write_error_of(sys.stdout) is None and (mismatch := _mismatch(report)):
+    # If stdout has failed, not all pages were read, so the lines cannot be expected to add up.
+    if write_error_of(sys.stdout) is None and (mismatch := _describe_mismatch(report)):
         print_error(mismatch)
         return ExitCode.REFUSED
     if not settings.is_json:
@@ -218,7 +227,7 @@ def _write_notice(lock: PeriodLock, finality: Finality, form: str) -> None:
         say(notice)
 
 
-def _mismatch(report: Statement) -> str:
+def _describe_mismatch(report: Statement) -> str:
     """Return an error message if a fully read statement does not add up to its closing balance, or else ""."""
     debits, credits_ = report.difference()
     if not debits and not credits_:
@@ -230,14 +239,14 @@ def _mismatch(report: Statement) -> str:
     )
 
 
-def _pages_while_read(report: Statement) -> Iterator[list[StatementLine]]:
+def _pages_until_stdout_fails(report: Statement) -> Iterator[list[StatementLine]]:
     """Iterate over the statement's pages, but stop early once stdout fails, for example because the pipe was closed."""
     return takewhile(lambda _: write_error_of(sys.stdout) is None, report.pages())
 
 
 def _write_csv(report: Statement, time_range: Period) -> None:
     places = decimals(report.account.currency)
-    lines = chain.from_iterable(_pages_while_read(report))
+    lines = chain.from_iterable(_pages_until_stdout_fails(report))
     emit_csv(line_columns(time_range), (line_cells(line, time_range, places) for line in lines))
 
 
@@ -246,7 +255,7 @@ def _write_camt(report: Statement, now_ns: int) -> None:
         sys.stdout.reconfigure(encoding="utf-8")
     units = {report.account.currency: decimals(report.account.currency)}
     _write(camt_head(report, units, now_ns=now_ns))
-    for lines in _pages_while_read(report):
+    for lines in _pages_until_stdout_fails(report):
         _write(camt_entries(lines, report.period, units))
     _write(camt.TAIL)
 
@@ -254,10 +263,16 @@ def _write_camt(report: Statement, now_ns: int) -> None:
 def _write_json(report: Statement, time_range: Period, finality: Finality) -> None:
     """Stream the statement to stdout as one JSON document, with each statement line on its own line of text."""
     account = report.account
-    head = {"account": account.id, "currency": account.currency, "from": time_range.first, "to": _end(time_range)}
+    head = {
+        "account": account.id,
+        "currency": account.currency,
+        "from": time_range.first,
+        "to": _exclusive_end(time_range),
+    }
+    # The head is written without its closing brace, and the tail without its opening one, so they form one object.
     _write(json_text({**head, "opening": _balances(report.opening)})[:-1] + ', "lines": [')
     separator = "\n"
-    for lines in _pages_while_read(report):
+    for lines in _pages_until_stdout_fails(report):
         _write(separator + ",\n".join(json_text(_line_json(line, time_range)) for line in lines))
         separator = ",\n"
     tail = {
@@ -265,13 +280,14 @@ def _write_json(report: Statement, time_range: Period, finality: Finality) -> No
         "debits": report.debits,
         "credits": report.credits,
         "closing": _balances(report.closing),
-        "is_good": not _mismatch(report),
+        "is_good": not _describe_mismatch(report),
         **finality._asdict(),
     }
     _write("\n], " + json_text(tail)[1:] + "\n")
 
 
-def _end(time_range: Period) -> int:
+def _exclusive_end(time_range: Period) -> int:
+    """Return the period's exclusive end in nanoseconds, or 0 if it has no end."""
     return 0 if time_range.last == TIME_MAX else time_range.last + 1
 
 
@@ -290,10 +306,11 @@ def _balances(record: BalanceRecord) -> dict[str, Any]:
 
 
 def _write_text(report: Statement, time_range: Period) -> None:
+    """Print a statement as aligned text. The columns widen from page to page as their cells require."""
     account = report.account
     currency = report.account.currency
     begin = format_time_s(time_range.first) if time_range.first else "its opening"
-    if _end(time_range):
+    if _exclusive_end(time_range):
         end = f"before {format_time_s(time_range.last + 1)}"
     elif report.closing.timestamp < time_range.first:
         end = f"now, last changed {format_time_s(report.closing.timestamp)}"
@@ -311,17 +328,21 @@ def _write_text(report: Statement, time_range: Period) -> None:
     closing = format_amount(report.closing.balance, currency)
     # Leave room for the totals, which are written last.
     widths = [0, len(out), len(in_), len(closing), 0, 0, 0, 0]
+    # These first rows are written together with the first page, so that they get its widths.
     rows = [[when, "out", "in", "balance", "transfer", "with", "kind", "code", "reference"]]
     rows.append(["", "", "", opening, "opening balance"])
-    for lines in _pages_while_read(report):
-        _write_rows([*rows, *(_cells(line, time_range) for line in lines)], widths)
+    for lines in _pages_until_stdout_fails(report):
+        _write_rows([*rows, *(_statement_cells(line, time_range) for line in lines)], widths)
         rows = []
     totals = (format_amount(report.debits, currency), format_amount(report.credits, currency))
     _write_rows([*rows, ["", *totals, closing, "totals, closing balance"]], widths)
-    _write(f"\n{report.line_count} {'line' if report.line_count == 1 else 'lines'}.{_reserved(report, currency)}\n")
+    _write(
+        f"\n{report.line_count} {'line' if report.line_count == 1 else 'lines'}.{_describe_holds(report, currency)}\n"
+    )
 
 
-def _cells(line: StatementLine, time_range: Period) -> list[str]:
+def _statement_cells(line: StatementLine, time_range: Period) -> list[str]:
+    """Return a statement line's cells. If the transfer has a value date, the last cell also gives its other date."""
     transfer = line.transfer
     currency = line.transfer.currency
     amount = format_amount(transfer.amount, currency)
@@ -329,11 +350,11 @@ def _cells(line: StatementLine, time_range: Period) -> list[str]:
     kind = line.kind
     code = str(transfer.code)
     when = format_time_s(transfer.timestamp)
-    other = f"(value date {transfer.value_date})"
+    other_date = f"(value date {transfer.value_date})"
     if time_range.days:
-        when, other = str(time_range.value_date(transfer)), f"(booked {when} UTC)"
+        when, other_date = str(time_range.value_date(transfer)), f"(booked {when} UTC)"
     text = "  ".join(
-        filter(None, (transfer.reference, pairs_text(transfer.metadata), other if transfer.value_date else ""))
+        filter(None, (transfer.reference, pairs_text(transfer.metadata), other_date if transfer.value_date else ""))
     )
     return [when, *numbers, transfer.id, line.counterparty, kind, code, printable(text)]
 
@@ -350,7 +371,7 @@ def _write_rows(rows: list[list[str]], widths: list[int]) -> None:
     _write("".join(lines))
 
 
-def _reserved(report: Statement, currency: str) -> str:
+def _describe_holds(report: Statement, currency: str) -> str:
     """Return a sentence on the amounts that are reserved by holds at the statement's end, or "" if there are none."""
     closing = report.closing
     if not closing.debits_pending and not closing.credits_pending:

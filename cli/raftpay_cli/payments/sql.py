@@ -1,4 +1,9 @@
-"""The command `raftpay sql`, which runs an SQL query on the whole history in a node's data directory."""
+"""The command `raftpay sql`, which runs an SQL query on the whole history in a node's data directory.
+
+The query runs on this machine, on the node's sealed segments and the newer rows in its snapshot and journal. The leader
+is asked how far the log is committed. If the files may lack recent transfers, the command warns, and exits with
+INCOMPLETE unless --sealed or --data asked for just those files.
+"""
 
 import datetime
 import decimal
@@ -25,6 +30,7 @@ from raftpay_cli.settings import CliSettings
 # A text table is limited to this many rows. Each row takes 20 KB and some milliseconds to lay out, and this command
 # shares its machine with a node.
 _TABLE_ROWS_MAX: Final = 1_000
+# Matches a size in upper case, such as 500MB, 8G or 1.5 GIB. The groups are the number, M or G, and any I.
 _SIZE: Final = re.compile(r"([0-9]{1,6}(?:\.[0-9]+)?) ?([MG])(I?)B?")
 _UNITS: Final = {"M": 10**6, "G": 10**9, "MI": 2**20, "GI": 2**30}
 # With less memory than this, DuckDB fails on almost any query over sealed history.
@@ -103,6 +109,8 @@ def sql(
         leader = view.leader
     elif node is not None:
         warn("--node had no effect, because --data names the directory.")
+    # Only committed entries are read. With a synchronous backup, an entry is also *held back* until the backup has it,
+    # so only those that the leader has applied count. Without a leader, neither index is known.
     committed, released = (None, 0) if leader is None else (leader.commit_index, leader.applied_index)
     history = sealed_history(data) if sealed else known_history(data, committed, released_index=released)
     answer = run_sql(data.resolve(), history.manifests, query, history.recent, memory_bytes=memory_bytes)
@@ -139,6 +147,7 @@ def _csv_value(cell: object) -> object:
 
 
 def _json_value(cell: Any) -> Any:
+    """Convert a value from DuckDB to one that JSON can hold. A decimal with a fraction becomes text, to stay exact."""
     if cell is None or isinstance(cell, bool | int | float | str):
         return cell
     if isinstance(cell, list | tuple):
@@ -153,12 +162,12 @@ def _json_value(cell: Any) -> Any:
 
 
 def _table(names: Sequence[str], rows: Sequence[tuple[Any, ...]]) -> Table:
-    numbers = set()
+    numeric_columns = set()
     if rows:  # The first row decides which columns are numbers.
-        numbers = {
+        numeric_columns = {
             name for name, cell in zip(names, rows[0], strict=False) if isinstance(cell, int | float | decimal.Decimal)
         }
-    shown = table(*names, right=numbers)
+    shown = table(*names, right=numeric_columns)
     for row in rows:
         shown.add_row(*("" if cell is None else str(cell) for cell in row))
     return shown
@@ -166,12 +175,13 @@ def _table(names: Sequence[str], rows: Sequence[tuple[Any, ...]]) -> Table:
 
 def _coverage(data: Path, history: KnownHistory) -> str:
     """Return a sentence that says which data the query has read, and up to what time."""
-    cuts = history.manifests
-    newer = history.recent_rows
-    if not cuts and not newer:
+    segments = history.manifests
+    newer_rows = history.recent_rows
+    if not segments and not newer_rows:
         return f"There are no transfers in {data} yet: the answer is for an empty history."
-    sealed = f"{len(cuts)} segments, the first {cuts[-1].rows.last if cuts else 0:,} rows, and {newer:,} newer ones"
-    return f"Read from {data}: {sealed}, up to {format_time(history.time)}."
+    sealed_rows = segments[-1].rows.last if segments else 0
+    extent = f"{len(segments)} segments, the first {sealed_rows:,} rows, and {newer_rows:,} newer ones"
+    return f"Read from {data}: {extent}, up to {format_time(history.time)}."
 
 
 def _incompleteness(history: KnownHistory, leader: NodeStatus | None) -> str:

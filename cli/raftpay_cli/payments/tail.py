@@ -1,4 +1,13 @@
-"""The command `raftpay tail`, which prints the ledger's events as they happen, one per line."""
+"""The command `raftpay tail`, which prints the ledger's events as they happen, one per line.
+
+Events are read in pages. A *cursor* marks a position among the events; "start", "end" and "@TIME" are accepted in its
+place. With --cursor-file, a page's cursor is saved only after its lines are written, so a crash can repeat events but
+never skip one.
+
+A restore from a backup can lose events that were already printed. Each cursor contains the ledger's lineage, which
+reveals such a loss. With --rewind, the command prints a line `ledger.rewound` and continues after the last event that
+survived.
+"""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -25,14 +34,17 @@ from raftpay_cli.settings import CliSettings
 from raftpay_cli.streams import end_last_line, has_lost_reader, printable, sync_stdout, write_error_of
 from raftpay_cli.times import parse_time_ns
 
+# How long one request waits for a new event.
 _WAIT_S: Final = 60.0
-# A run with a cursor file checks this often whether its reader has died, because a restarted reader needs its lock.
+# A run with a cursor file checks this often whether the program that reads its output has died. The run must then end,
+# because a restarted pipeline needs the lock on the cursor file.
 _WAIT_WITH_LOCK_S: Final = 1.0
 _REWOUND: Final = "ledger.rewound"
+# Every JSON line begins like this, which identifies a line that a crash has cut off.
 _LINE_START: Final = b'{"sequence"'
 
 # Reads the page after a cursor, and waits up to `wait_s` for an event.
-_Read = Callable[..., ChangePage]
+_PageReader = Callable[..., ChangePage]
 
 
 @click.command(cls=CliCommand)
@@ -85,9 +97,9 @@ def tail(
         cursor = saved_cursor(cursor_file) or after
         end_last_line(_LINE_START)
     with open_client(settings, follows_switch=True) as client:
-        read: _Read = partial(_read, client, internal=not no_internal, rewind=rewind)
+        read: _PageReader = partial(_read_page, client, internal=not no_internal, rewind=rewind)
         if not settings.is_json:
-            read = _learning_units(client, read)
+            read = _with_unit_lookup(client, read)
         try:
             for number, page in enumerate(_pages(read, cursor, follow=not no_follow, has_lock=cursor_file is not None)):
                 if number == 0:
@@ -116,9 +128,10 @@ def _starting_point(after: str | None, begin: str | None, *, follow: bool) -> st
 
 
 def _print_page(page: ChangePage, cursor: str, *, is_json: bool) -> None:
-    lines = [_rewound(loss, is_json=is_json) for loss in _losses_between(page, cursor)]
+    """Print a line for each loss since `cursor`, from which the page was read, and then the page's events."""
+    lines = [_loss_line(loss, is_json=is_json) for loss in _losses_between(page, cursor)]
     for change in page.items:
-        lines.append(json_text(_change_json(change)) if is_json else printable(_line(change)))
+        lines.append(json_text(_change_json(change)) if is_json else printable(_event_line(change)))
     sys.stdout.write("".join(f"{line}\n" for line in lines))
 
 
@@ -133,7 +146,7 @@ def _try_to_finish_page(page: ChangePage, cursor: str, cursor_file: Path | None)
     return True
 
 
-def _learning_units(client: Client, read: _Read) -> _Read:
+def _with_unit_lookup(client: Client, read: _PageReader) -> _PageReader:
     """Return a `read` that also fetches the decimals that a page needs, because a unit can be recorded at any time."""
     units: dict[str, int] = {}
     use_units(lambda: units)
@@ -148,7 +161,11 @@ def _learning_units(client: Client, read: _Read) -> _Read:
     return read_with_units
 
 
-def _read(client: Client, after: str, *, internal: bool, rewind: bool, wait_s: float) -> ChangePage:
+def _read_page(client: Client, after: str, *, internal: bool, rewind: bool, wait_s: float) -> ChangePage:
+    """Read the page after a cursor. `internal` includes raftpay's own events.
+
+    If a restore has lost the cursor's event, `rewind` continues after the last surviving one, instead of raising.
+    """
     try:
         return client.changes_page(after, wait_s=wait_s, internal=internal, rewinds=rewind)
     except CursorLost as error:
@@ -164,13 +181,16 @@ def _losses_between(page: ChangePage, cursor: str) -> list[Loss]:
 
     A loss counts even if `cursor` is older than the lost events, because an earlier run may have printed some of them.
     """
-    numbers = {loss.lineage: number for number, loss in enumerate(page.losses, 1)}
-    first = numbers.get(lineage_of(cursor), 0)
-    last = numbers.get(lineage_of(page.cursor), 0)
+    # Map each lineage to the number of losses up to its start. The original lineage follows no loss.
+    loss_counts = {loss.lineage: number for number, loss in enumerate(page.losses, 1)}
+    first = loss_counts.get(lineage_of(cursor), 0)
+    last = loss_counts.get(lineage_of(page.cursor), 0)
+    # "start", "end" and a time are no real cursors: nothing was printed before them.
     return page.losses[first:last] if try_position(cursor) else []
 
 
-def _rewound(loss: Loss, *, is_json: bool) -> str:
+def _loss_line(loss: Loss, *, is_json: bool) -> str:
+    """Return the line that announces a loss."""
     if is_json:
         # Give the loss a cursor as `raftpay relay` does: the last surviving event's, with the restored ledger's prefix.
         cursor = loss.rewind_to.replace(lineage_of(loss.rewind_to), loss.lineage, 1)
@@ -179,8 +199,11 @@ def _rewound(loss: Loss, *, is_json: bool) -> str:
     return f"{format_time(loss.time)}  {loss.sequence}  {_REWOUND:20}  the events above with a greater number were lost"
 
 
-def _pages(read: _Read, after: str, *, follow: bool, has_lock: bool) -> Iterator[ChangePage]:
-    """Yield the pages after a cursor. A run that has the lock of a cursor file ends when nobody reads its output."""
+def _pages(read: _PageReader, after: str, *, follow: bool, has_lock: bool) -> Iterator[ChangePage]:
+    """Yield the pages after a cursor. With `follow`, wait for new events, and keep trying through an outage.
+
+    `has_lock` says that this run holds the lock of a cursor file. It then ends when nobody reads its output.
+    """
     wait_s = _WAIT_WITH_LOCK_S if has_lock else _WAIT_S
     # The first request is not retried, so that a wrong address gives an error instead of an endless wait.
     page = read(after, wait_s=0.0)
@@ -211,12 +234,13 @@ def _change_json(change: Change) -> dict[str, Any]:
     return value | {name: record_json(record) for name, record in records.items() if record is not None}
 
 
-def _line(change: Change) -> str:
+def _event_line(change: Change) -> str:
     words = [format_time(change.time), str(change.sequence), f"{change.kind:20}", *_describe(change)]
     return "  ".join([*filter(None, words), *([f"by {change.by}"] if change.by else [])])
 
 
 def _describe(change: Change) -> list[str]:
+    """Return the words that describe an event's transfer, transaction or account. Some of them may be empty."""
     if (transfer := change.transfer) is not None:
         moved = (
             f"{transfer.debit_account} -> {transfer.credit_account}  {format_money(transfer.amount, transfer.currency)}"

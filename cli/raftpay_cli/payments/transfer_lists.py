@@ -2,6 +2,10 @@
 
 `holds` lists the open holds, `history` an account's transfers with the balance after each, and `search` the transfers
 that have a given reference or metadata.
+
+A hold that was adjusted or partly captured has several rows in the ledger: later rows release it and continue it
+(`is_successor`), and `hold_id` links them to the original hold. `history` shows each of these rows, while the table of
+`search` shows a hold once, in its current state.
 """
 
 from collections.abc import Iterator
@@ -39,10 +43,11 @@ def holds(settings: CliSettings, account_id: str | None, limit: int) -> int:
         if account_id is not None and client.lookup_accounts([account_id]) == [None]:
             return report_not_found("account", account_id, settings)
         fetched, has_more = fetch_up_to(client.iter_open_holds, HoldsQuery(account_id or ""), limit)
-        prefix = "" if account_id else report_limit(settings, client)
+        # If the caller may see only the accounts with some prefix, `report_limit` says so and returns that prefix.
+        visible_prefix = "" if account_id else report_limit(settings, client)
     # Remove duplicates, because a hold that changed while we were paging can appear on two pages.
     records = [*{hold.id: hold for hold in fetched}.values()]
-    value = {"holds": [record_json(hold) for hold in records], "has_more": has_more, "limited_to": prefix}
+    value = {"holds": [record_json(hold) for hold in records], "has_more": has_more, "limited_to": visible_prefix}
     emit(value, is_json=settings.is_json, table=lambda: [_holds_table(records) if records else "No hold is open."])
     if has_more:
         say(f"There are more than {limit}: raise --limit.")
@@ -61,7 +66,7 @@ def _holds_table(records: list[TransferRecord]) -> Table:
 
 HISTORY_LIMIT: Final = 50
 _CSV_COLUMNS: Final = ("time", "transfer", "with", "kind", "out", "in", "balance", "reference", "currency")
-_MORE: Final = "There are more than {}: narrow it down with --from, --to, --code, --direction, or raise --limit."
+_MORE_NOTICE: Final = "There are more than {}: narrow it down with --from, --to, --code, --direction, or raise --limit."
 
 # One line of an account's history: its balances after a change, and the transfer that caused the change. The transfer
 # is None if the change was a hold's expiry. With --local it can also be None if the node has just restarted and lags.
@@ -108,29 +113,32 @@ def history(
         if record is None:
             return report_not_found("account", account_id, settings)
         if is_csv:
-            rest = _lines(client, msgspec.structs.replace(query, limit=QUERY_LIMIT_MAX))
+            all_lines = _history_lines(client, msgspec.structs.replace(query, limit=QUERY_LIMIT_MAX))
             rows = (
-                [format_time(change.timestamp), *_cells(record, change, transfer), record.currency]
-                for change, transfer in islice(rest, limit)
+                [format_time(change.timestamp), *_history_cells(record, change, transfer), record.currency]
+                for change, transfer in islice(all_lines, limit)
             )
             emit_csv(_CSV_COLUMNS, rows)
-            if next(rest, None):
-                say(_MORE.format(limit))
+            # Any line that is left was cut off by --limit.
+            if next(all_lines, None):
+                say(_MORE_NOTICE.format(limit))
             return ExitCode.OK
         limit = limit or HISTORY_LIMIT
-        lines, has_more = fetch_up_to(partial(_lines, client), query, limit)
+        lines, has_more = fetch_up_to(partial(_history_lines, client), query, limit)
     value = {"account": account_id, "lines": [_line_json(line) for line in lines], "has_more": has_more}
     emit(value, is_json=settings.is_json, table=lambda: [_history_table(record, lines)])
     if has_more:
-        say(_MORE.format(limit))
+        say(_MORE_NOTICE.format(limit))
     return ExitCode.OK
 
 
-def _lines(client: Client, query: AccountQuery) -> Iterator[HistoryLine]:
-    return items_of(partial(_page, client), query, {})
+def _history_lines(client: Client, query: AccountQuery) -> Iterator[HistoryLine]:
+    """Iterate over an account's history, and fetch its pages as they are needed."""
+    return items_of(partial(_history_page, client), query, {})
 
 
-def _page(client: Client, query: AccountQuery) -> Page[HistoryLine]:
+def _history_page(client: Client, query: AccountQuery) -> Page[HistoryLine]:
+    """Fetch one page of an account's balance changes, and pair each with its transfer."""
     page = client.account_balances(query)
     ids = [change.transfer_id for change in page.items if change.transfer_id]
     by_id = dict(zip(ids, client.lookup_transfers(ids), strict=True)) if ids else {}
@@ -149,22 +157,25 @@ def _history_table(account: AccountRecord, lines: list[HistoryLine]) -> Table:
     numbers = ["out", "in", "balance"]
     shown = table("time (UTC)", "transfer", "with", "kind", *numbers, "reference", right=numbers, whole=["time (UTC)"])
     for change, transfer in lines:
-        shown.add_row(format_time_s(change.timestamp), *_cells(account, change, transfer, nothing="-"))
+        shown.add_row(format_time_s(change.timestamp), *_history_cells(account, change, transfer, placeholder="-"))
     return shown
 
 
-def _cells(
-    account: AccountRecord, change: BalanceRecord, transfer: TransferRecord | None, *, nothing: str = ""
+def _history_cells(
+    account: AccountRecord, change: BalanceRecord, transfer: TransferRecord | None, *, placeholder: str = ""
 ) -> list[str]:
-    """Return the cells of a history row: transfer id, counterparty, kind, out, in, balance and reference."""
-    after = format_amount(change.balance, account.currency)
+    """Return the cells of a history row: transfer id, counterparty, kind, out, in, balance and reference.
+
+    `placeholder` is the text for a transfer id or counterparty that the row does not have.
+    """
+    balance = format_amount(change.balance, account.currency)
     if transfer is None:
         kind = "not known" if change.transfer_id else "expired"
-        return [change.transfer_id or nothing, nothing, kind, "", "", after, ""]
+        return [change.transfer_id or placeholder, placeholder, kind, "", "", balance, ""]
     amount = format_amount(transfer.amount, account.currency)
     if transfer.debit_account == account.id:
-        return [transfer.id, transfer.credit_account, _history_kind(transfer), amount, "", after, transfer.reference]
-    return [transfer.id, transfer.debit_account, _history_kind(transfer), "", amount, after, transfer.reference]
+        return [transfer.id, transfer.credit_account, _history_kind(transfer), amount, "", balance, transfer.reference]
+    return [transfer.id, transfer.debit_account, _history_kind(transfer), "", amount, balance, transfer.reference]
 
 
 def _history_kind(transfer: TransferRecord) -> str:
@@ -214,24 +225,28 @@ def search(
     )
     with open_client(settings, follows_switch=True) as client:
         records, has_more = fetch_up_to(client.iter_transfers, query, limit)
-        steps = [] if settings.is_json else _with_whole_holds(client, records)
-        prefix = report_limit(settings, client)
-    value = {"transfers": [record_json(record) for record in records], "has_more": has_more, "limited_to": prefix}
+        steps = [] if settings.is_json else _with_current_holds(client, records)
+        visible_prefix = report_limit(settings, client)
+    value = {
+        "transfers": [record_json(record) for record in records],
+        "has_more": has_more,
+        "limited_to": visible_prefix,
+    }
     emit(value, is_json=settings.is_json, table=lambda: [steps_table(steps) if records else "No transfer matches."])
     if has_more:
         say(f"There are more than {limit}: narrow it down with --from, --to, or raise --limit.")
     return ExitCode.OK
 
 
-def _with_whole_holds(client: Client, records: list[TransferRecord]) -> list[TransferRecord]:
+def _with_current_holds(client: Client, records: list[TransferRecord]) -> list[TransferRecord]:
     """Replace each hold in the search results by its current state, so that an adjusted hold does not look voided."""
     hold_ids = {record.hold_id for record in records if record.pending_status}
     holds = {hold.id: hold for hold in client.lookup_transfers(list(hold_ids)) if hold is not None}
     # Several rows of one hold become one result.
     by_id = {}
     for record in records:
-        whole = holds.get(record.hold_id, record) if record.pending_status else record
-        by_id[whole.id] = whole
+        current = holds.get(record.hold_id, record) if record.pending_status else record
+        by_id[current.id] = current
     return sorted(by_id.values(), key=attrgetter("timestamp"), reverse=True)
 
 
@@ -252,6 +267,7 @@ def steps_table(records: list[TransferRecord]) -> Table:
 
 
 def _step_kind(record: TransferRecord) -> str:
+    """Say what a transfer does, such as "post of h1" or "pending, 5.00 EUR remaining". A plain payment gives ""."""
     if record.flags & TransferFlag.ADJUST:
         return f"adjusts {record.hold_id} to {format_money(record.hold_total, record.currency)}"
     if record.target_id:
