@@ -1,11 +1,13 @@
-"""Accepts a gateway's connections, no faster than it can serve them.
+"""Accepts a gateway's connections, no faster than it can serve them. server.py gives each worker one Acceptor.
 
-A TLS handshake costs as much as ten requests or more. After a pause, all callers whose time ran out connect again at
-once. In a long queue, each would have given up again by its turn, and the gateway would never recover. So:
+A TLS handshake costs as much as ten requests or more. After a stall, all callers whose requests timed out connect again
+at once. In a long queue, each would have given up again by its turn, and the gateway would never recover. So:
 1. A connection whose caller has gone is closed unread.
-2. One connection is begun in each turn of the event loop, and fewer while requests are refused (capacity.py).
-3. While callers crowd in, the kernel's queue holds only as many as are begun in a quarter of a second. The kernel
-   ignores the others, whose TCP tries again. Even accepting and closing them would take all of the worker's time.
+2. One connection is *begun*, that is passed on for its handshake and requests, in each turn of the event loop. Fewer
+   are begun while requests are refused (capacity.py).
+3. While callers *crowd* in, so that many wait long to be accepted, the kernel's listen queue is cut to as many as are
+   begun in a quarter of a second. The kernel ignores the others, whose TCP tries again. Even accepting and closing them
+   would take all of the worker's time.
 
 Rules 1 and 3 need Linux's TCP_INFO.
 """
@@ -22,10 +24,12 @@ from raftpay.wire.tcp_info import CLOSE_WAIT, ESTABLISHED, TcpInfo, tcp_info
 
 _log: Final = logging.getLogger("raftpay.gateway")
 BACKLOG: Final = 2048
-# Callers crowd in if one has waited this long, with so many behind it. That is over once none has queued for _CALM_S.
+# A crowd begins when a connection has waited _WAIT_S_MAX in the listen queue, with at least _CROWD_MIN behind it. It
+# ends when no connection has had to queue for _CALM_S.
 _WAIT_S_MAX: Final = 0.25
 _CROWD_MIN: Final = 32
 _CALM_S: Final = 1.0
+# The most abandoned connections that are closed in one turn of the event loop.
 _DROPS_PER_TURN_MAX: Final = 64
 # Without TLS, a caller may send its request and end its side at once. It counts as gone only after this time.
 _HALF_CLOSED_S_MAX: Final = 0.5
@@ -55,7 +59,7 @@ class Acceptor:
         # When the connections of the last _WAIT_S_MAX were begun.
         self._begun_s: deque[float] = deque()
         self._end_of_pause: asyncio.TimerHandle | None = None
-        # This is None unless callers crowd in.
+        # The timer that restores the full listen queue. It is None unless callers crowd in.
         self._end_of_crowd: asyncio.TimerHandle | None = None
         self._warnings = ThrottledLog(_log, "connections wait")
         listener.setblocking(False)  # noqa: FBT003
@@ -78,6 +82,7 @@ class Acceptor:
         self._end_of_pause = self._loop.call_later(seconds, self._watch)
 
     def _accept(self) -> None:
+        """Close abandoned connections at the front of the listen queue, and begin the first live one."""
         for _ in range(_DROPS_PER_TURN_MAX):
             try:
                 connection, _address = self._listener.accept()
@@ -92,9 +97,10 @@ class Acceptor:
                 self._begin(connection)
                 break
             connection.close()
-        self._fit_queue(info.age_s)
+        self._shorten_queue_in_crowd(info.age_s)
 
     def _has_gone(self, info: TcpInfo) -> bool:
+        # CLOSE_WAIT means that the caller has ended its side of the connection.
         if info.state == CLOSE_WAIT and not self._has_tls:
             return info.age_s > _HALF_CLOSED_S_MAX
         return info.state != ESTABLISHED
@@ -113,7 +119,8 @@ class Acceptor:
         if pause_s := self._pause_s():
             self._pause(pause_s)
 
-    def _fit_queue(self, waited_s: float) -> None:
+    def _shorten_queue_in_crowd(self, waited_s: float) -> None:
+        """Apply rule 3. `waited_s` is how long the connection that was just accepted had waited in the queue."""
         while self._begun_s and self._begun_s[0] < self._loop.time() - _WAIT_S_MAX:
             self._begun_s.popleft()
         if self._end_of_crowd is None:
@@ -121,6 +128,7 @@ class Acceptor:
                 return
             self._warnings.write((), reason="more callers connect than the gateway can serve")
         elif waited_s > _WAIT_S_MAX / 10 and tcp_info(self._listener).queued:
+            # Connections still queue up, even in the shortened queue, so the crowd goes on.
             self._end_of_crowd.cancel()
         else:
             return

@@ -5,12 +5,14 @@ a local browser. The `Origin` header reveals such a page, and `Host` reveals one
 tokens neither header matters, because a browser adds no token by itself.
 
 With TLS only the nodes can validate a token. Each wrong one costs them a TLS handshake, and they limit those. Blocking
-an address is no answer, because behind a proxy right and wrong tokens share one. So logins follow these rules:
+an address is no answer, because behind a proxy right and wrong tokens share one. A *login* is the validation of
+a token that this worker has not accepted yet. Logins follow these rules:
 1. Every token gets validated. Wrong tokens are only slowed down: each one delays the next suspect login.
 2. A login is suspect if its address has sent a wrong token recently. Other logins do not wait for suspect ones.
-3. Addresses take turns, and so do the token names within one address. A thousand requests with one revoked token take a
-   single place in the queue.
-4. An address whose last login was right may have more at once, because after a start every merchant has to log in.
+3. Addresses take turns, and so do the token names (the part before the dot) within one address. A thousand requests
+   with one revoked token take a single place in the queue.
+4. An address whose last login was right is *proven*, and may have more logins at once. After a gateway starts, all
+   callers behind a proxy have to log in.
 """
 
 import asyncio
@@ -38,6 +40,7 @@ from raftpay.log import log_line
 
 _AUTHORIZATION: Final = istr("Authorization")
 _BEARER: Final = re.compile(r"(?i:bearer) +([!-~]{1,256})")
+# A Host header: an IPv6 address in brackets (group 1), or else a name or IPv4 address (group 2), and perhaps a port.
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([0-9a-z.]+))(?::[0-9]{1,5})?")
 
 
@@ -48,19 +51,20 @@ def token_of(request: HttpRequest) -> str:
 @lru_cache(maxsize=256)
 def _token_in(header: str) -> str:
     """Return the token in an Authorization header. This says nothing about whether the token is valid."""
-    found = _BEARER.fullmatch(header)
-    if found is None:
+    match = _BEARER.fullmatch(header)
+    if match is None:
         raise problem("token", "expected the header `Authorization: Bearer TOKEN`. `raftpay access add` makes a token")
-    return found[1]
+    return match[1]
 
 
 @lru_cache(maxsize=16)
 def _is_local(host: str) -> bool:
-    found = _HOST.fullmatch(host.lower())
-    return found is not None and is_loopback(found[1] or found[2])
+    match = _HOST.fullmatch(host.lower())
+    return match is not None and is_loopback(match[1] or match[2])
 
 
 def _check_local(request: HttpRequest) -> None:
+    """Raise ProblemError if the request names a foreign host, or a browser has sent it for another origin's page."""
     headers = request.headers
     host = headers.get(HOST, "localhost").lower()
     if not _is_local(host):
@@ -89,7 +93,8 @@ _PROXY_HEADERS: Final = header_names(
     "X-Real-IP",
 )
 # A request that has none of these headers shows no sign of a proxy or a browser.
-_SIGNS: Final = (*_PROXY_HEADERS, *header_names("Origin", "Sec-Fetch-Site"))
+_PROXY_OR_BROWSER_HEADERS: Final = (*_PROXY_HEADERS, *header_names("Origin", "Sec-Fetch-Site"))
+# An IPv6 address in brackets with an optional port (group 1), or an IPv4 address with a port (group 2).
 _WITH_PORT: Final = re.compile(r"\[(.*)\](?::[0-9]+)?|([0-9.]+):[0-9]+")
 _HOPS_MAX: Final = 16
 _WARN_EVERY_S: Final = 60.0
@@ -121,9 +126,10 @@ def source_of(request: HttpRequest, trusted: Sequence[Network]) -> str:
 
 
 def _try_address(text: str) -> IPv4Address | IPv6Address | None:
-    found = _WITH_PORT.fullmatch(text := text.strip())
+    """Parse an IP address that may have a port, or return None. An IPv4-mapped address becomes plain IPv4."""
+    match = _WITH_PORT.fullmatch(text := text.strip())
     try:
-        address = ip_address(found[1] or found[2] if found else text)
+        address = ip_address(match[1] or match[2] if match else text)
     except ValueError:
         return None
     return address.ipv4_mapped or address if isinstance(address, IPv6Address) else address
@@ -133,13 +139,13 @@ class LocalGuard:
     """Protects a gateway without tokens. It refuses foreign pages, and warns of a proxy, which would expose it."""
 
     def __init__(self) -> None:
-        self._next_s = 0.0
+        self._next_warning_s = 0.0
 
     def check(self, request: HttpRequest) -> None:
         """Raise ProblemError if the request may come from a foreign page."""
         headers = request.headers
-        has_signs = request.version == "1.0" or not headers.keys().isdisjoint(_SIGNS)
-        if has_signs or not _is_local(headers.get(HOST, "")):
+        may_be_proxy_or_browser = request.version == "1.0" or not headers.keys().isdisjoint(_PROXY_OR_BROWSER_HEADERS)
+        if may_be_proxy_or_browser or not _is_local(headers.get(HOST, "")):
             self._warn_of_proxy(request)
             _check_local(request)
 
@@ -148,8 +154,8 @@ class LocalGuard:
         sign = "HTTP/1.0" if request.version == "1.0" else ""
         for name in filter(request.headers.__contains__, _PROXY_HEADERS):
             sign = name
-        if sign and time.monotonic() >= self._next_s:
-            self._next_s = time.monotonic() + _WARN_EVERY_S
+        if sign and time.monotonic() >= self._next_warning_s:
+            self._next_warning_s = time.monotonic() + _WARN_EVERY_S
             message = (
                 "NO AUTHENTICATION: a request seems to have come through a proxy, but this cluster has no TLS and so "
                 "no tokens. Everybody whom the proxy lets in can move all money. Stop the proxy, or give the cluster "
@@ -158,8 +164,11 @@ class LocalGuard:
             log_line(_log, logging.ERROR, message, found=sign)
 
 
-_AT_ONCE: Final = 4
-_PROVEN_AT_ONCE: Final = 32
+# Only _LOGINS_AT_ONCE logins run at once from all unproven or suspect addresses together. Any other address may run
+# _PROVEN_LOGINS_AT_ONCE.
+_LOGINS_AT_ONCE: Final = 4
+_PROVEN_LOGINS_AT_ONCE: Final = 32
+# The most wrong tokens, and the most addresses with failures, that are remembered.
 _REMEMBERED_MAX: Final = 10_000
 # If an address with too many failed logins repeats a wrong token within this time, the nodes are not asked again. The
 # time is short because the token may be granted any moment.
@@ -178,47 +187,56 @@ class Logins:
         self._failures: OrderedDict[str, tuple[float, int]] = OrderedDict()
         # For each wrong token, the time at which its last validation began, and the node's error message.
         self._refusals: OrderedDict[str, tuple[float, str]] = OrderedDict()
+        # The semaphores for which logins wait in `check`, by name. Each exists only while a login holds or awaits it.
         self._queues: WeakValueDictionary[tuple[str, ...], asyncio.Semaphore] = WeakValueDictionary()
         self._paused_until_s = 0.0
         # The addresses whose last login was right. Each valid token adds at most one.
         self._proven: set[str] = set()
 
     async def check(self, token: str, source: str) -> None:
-        """Validate a token that came from the address `source`. Raises ProblemError or ClientError."""
+        """Validate a token that came from the address `source`. Raises ProblemError or ClientError.
+
+        The login passes a series of semaphores, from its own token name to the one that all unproven addresses share,
+        and holds them all until it ends. So one name or address can take only a few places in the later queues.
+        """
         arrived_s = time.monotonic()
         async with contextlib.AsyncExitStack() as places:
 
-            async def wait_in_queue(width: int, *queue: str) -> None:
-                await places.enter_async_context(self._queues.setdefault(queue, asyncio.Semaphore(width)))
+            async def wait_in_queue(at_once_max: int, *queue_name: str) -> None:
+                await places.enter_async_context(self._queues.setdefault(queue_name, asyncio.Semaphore(at_once_max)))
 
             try:
                 async with asyncio.timeout(2 * self._limits.deadline_s):
+                    # An earlier login with the same name may settle the matter while this one waits.
                     await wait_in_queue(1, "name", source, token.partition(".")[0])
                     if self._is_accepted(token, source, arrived_s):
                         return
-                    await wait_in_queue(_PROVEN_AT_ONCE, "any of address", source)
+                    await wait_in_queue(_PROVEN_LOGINS_AT_ONCE, "any of address", source)
                     if source not in self._proven or self._failures_of(source):
-                        await wait_in_queue(_AT_ONCE, "address", source)
+                        await wait_in_queue(_LOGINS_AT_ONCE, "address", source)
                         if self._failures_of(source):
+                            # Suspect logins go one at a time, after the pause that the last wrong token has set.
                             await wait_in_queue(1, "suspects")
                             await asyncio.sleep(self._paused_until_s - time.monotonic())
-                        await wait_in_queue(_AT_ONCE, "all")
+                        await wait_in_queue(_LOGINS_AT_ONCE, "all")
             except TimeoutError:
                 detail = "the nodes did not judge the token in time. Send the request again"
                 raise problem("unavailable", detail) from None
             if not self._is_accepted(token, source, arrived_s):
-                await self._try(token, source)
+                await self._ask_nodes(token, source)
 
     def _is_accepted(self, token: str, source: str, arrived_s: float) -> bool:
         """Return whether the token is known to be valid. Raises ProblemError if the nodes have just refused it."""
         if token in self.accepted:
             return True
         tried_s, why = self._refusals.get(token, (0.0, ""))
+        # `why` is "" if the token was never refused. A refusal is reused if its validation began after this request
+        # arrived, or, for an address with too many failures, shortly before.
         if why and tried_s >= arrived_s - (_RETRY_AFTER_S if self._is_throttled(source) else 0):
-            raise self._refusal(source, why)
+            raise self._record_failure(source, why)
         return False
 
-    async def _try(self, token: str, source: str) -> None:
+    async def _ask_nodes(self, token: str, source: str) -> None:
         began_s = time.monotonic()
         try:
             await self._try_token(token)
@@ -227,18 +245,19 @@ class Logins:
             self._refusals[token] = began_s, str(error)
             if len(self._refusals) > _REMEMBERED_MAX:
                 self._refusals.popitem(last=False)
-            raise self._refusal(source, str(error)) from error
+            raise self._record_failure(source, str(error)) from error
         self.accepted.add(token)
         self._proven.add(source)
 
     def _failures_of(self, source: str) -> int:
+        """Return how many logins from this address have failed in its current counting period."""
         ends_s, count = self._failures.get(source, (0.0, 0))
         return count if time.monotonic() < ends_s else 0
 
     def _is_throttled(self, source: str) -> bool:
         return self._failures_of(source) >= self._limits.failed_logins_max
 
-    def _refusal(self, source: str, why: str) -> ProblemError:
+    def _record_failure(self, source: str, why: str) -> ProblemError:
         """Count a failed login from this address, and return its error: 401, or 429 once there were too many."""
         self._proven.discard(source)
         count = self._failures_of(source)

@@ -1,11 +1,18 @@
-"""Decides when a worker is past its capacity, and which requests it then refuses.
+"""Decides when a gateway's worker process is past its capacity, and which requests it then refuses.
 
-1. A worker is saturated if its replies are late, and its event loop has had no time to spare for a second. So a short
-   burst is queued, and so are the requests that wait for a slow cluster, and those of a pool of patient callers.
+gateway.py reports the beginning and the end of each request. A reply is *late* if its caller has given up, or if it
+took more than half of the deadline.
+
+1. A worker is *saturated* if its replies are late, and its event loop has had no time to spare for a second. Nothing is
+   refused unless both hold. So requests just queue up in a short burst, while the cluster is slow, and while their
+   callers are patient.
 2. A saturated worker keeps only as many requests in progress as it has lately finished in a quarter of a second. More
    would add no throughput, and would wait until their callers have given up.
 3. A token that has less than an equal share of that number is still served.
-4. While requests are refused, handshakes get only a small part of the time.
+4. While requests are refused, new connections are accepted slowly, so that TLS handshakes take little of the time.
+
+For example, a saturated worker that finishes 4,000 requests a second keeps 1,000 in progress. If four tokens have
+requests in progress, a token with fewer than 250 is still served.
 """
 
 import asyncio
@@ -13,18 +20,21 @@ from typing import Final
 
 # This many requests in progress are always allowed. Below that nothing is measured, so a quiet gateway has no timer.
 REQUESTS_MIN: Final = 64
-_QUEUE_S: Final = 0.25
-# Replies are late once so many in a sample are. That is remembered for a while, because refusals hide the evidence.
-_LATE_MIN: Final = 8
-_SAMPLE: Final = 64
-_MEMORY_S: Final = 30.0
-# The loop has no time to spare in a window if a timer of _TICK_S fires less than half as often as it should.
+# A saturated worker keeps as many requests in progress as it finishes in this time (rule 2).
+_QUEUED_WORK_S: Final = 0.25
+# Replies count as late once this many in one sample were late. That verdict is kept for a while, because refusing
+# requests makes the remaining replies fast, although the overload goes on.
+_LATE_REPLIES_MIN: Final = 8
+_SAMPLE_REPLIES: Final = 64
+_LATENESS_MEMORY_S: Final = 30.0
+# The loop's load is measured in windows of _WINDOW_S. A window is busy, with no time to spare, if a timer of _TICK_S
+# fires less than half as often as it should. Saturation needs _BUSY_WINDOWS_MIN busy windows in a row.
 _TICK_S: Final = 0.005
 _WINDOW_S: Final = 0.5
 _BUSY_WINDOWS_MIN: Final = 2
-# While requests are refused, one new connection is begun in the time of so many requests.
+# While requests are refused, one new connection is accepted in the time that this many requests take.
 _REQUESTS_PER_CONNECTION: Final = 64
-# If requests are refused although the worker has time to spare, one is begun this often.
+# The pause between new connections if requests are refused although the worker has time to spare.
 _UNSATURATED_PAUSE_S: Final = 0.01
 
 
@@ -39,18 +49,20 @@ class Capacity:
         self._limit: int | None = None
         self._busy_windows = 0
         self._refused_at_s: float | None = None
-        # When the present window began, or None while nothing is measured, and what has happened in it.
+        # When the present window began, or None while nothing is measured. The next two fields count the timer's ticks
+        # and the finished requests in that window.
         self._window_began_s: float | None = None
         self._ticks = 0
         self._finished = 0
-        # The replies of the present sample, and when the last sample with too many late ones was seen.
+        # How many replies the present sample has, and how many of them were late.
         self._sampled = 0
         self._late = 0
+        # When a sample last had too many late replies, or None if none ever had.
         self._late_at_s: float | None = None
 
     @property
     def are_replies_late(self) -> bool:
-        return self._late_at_s is not None and self._loop.time() < self._late_at_s + _MEMORY_S
+        return self._late_at_s is not None and self._loop.time() < self._late_at_s + _LATENESS_MEMORY_S
 
     @property
     def is_saturated(self) -> bool:
@@ -63,33 +75,34 @@ class Capacity:
         """Return how long to wait between two new connections."""
         if self._refused_at_s is None or self._loop.time() > self._refused_at_s + _WINDOW_S:
             return 0.0
-        return _UNSATURATED_PAUSE_S if self._limit is None else _QUEUE_S * _REQUESTS_PER_CONNECTION / self._limit
+        return _UNSATURATED_PAUSE_S if self._limit is None else _QUEUED_WORK_S * _REQUESTS_PER_CONNECTION / self._limit
 
     def try_begin(self, token: str) -> bool:
         """Return whether a request may begin. If so, `end` must follow."""
-        own = self._by_token.get(token, 0)
+        token_requests = self._by_token.get(token, 0)
         if self._total >= REQUESTS_MIN:
             if self._window_began_s is None:
                 self._begin_window()
-            elif self._is_over_limit(own) and self.are_replies_late:
+            elif self._is_over_limit(token_requests) and self.are_replies_late:
                 return False
         self._total += 1
-        self._by_token[token] = own + 1
+        self._by_token[token] = token_requests + 1
         return True
 
-    def _is_over_limit(self, own: int) -> bool:
-        return self._limit is not None and min(self._total, max(own, 1) * len(self._by_token)) >= self._limit
+    def _is_over_limit(self, token_requests: int) -> bool:
+        """Return whether the worker has reached its limit, and the token has at least an equal share of that limit."""
+        return self._limit is not None and min(self._total, max(token_requests, 1) * len(self._by_token)) >= self._limit
 
     def end(self, token: str, *, is_late: bool) -> None:
         self._total -= 1
         self._finished += 1
-        if own := self._by_token.pop(token) - 1:
-            self._by_token[token] = own
+        if token_requests := self._by_token.pop(token) - 1:
+            self._by_token[token] = token_requests
         self._sampled += 1
         self._late += is_late
-        if self._late == _LATE_MIN:
+        if self._late == _LATE_REPLIES_MIN:
             self._late_at_s = self._loop.time()
-        if self._late == _LATE_MIN or self._sampled == _SAMPLE:
+        if self._late == _LATE_REPLIES_MIN or self._sampled == _SAMPLE_REPLIES:
             self._sampled = 0
             self._late = 0
 
@@ -100,6 +113,7 @@ class Capacity:
         self._loop.call_later(_TICK_S, self._tick)
 
     def _tick(self) -> None:
+        """Count one tick of the timer. At the end of a window, set the limit, or lift it and stop measuring."""
         assert self._window_began_s is not None
         self._ticks += 1
         elapsed_s = self._loop.time() - self._window_began_s
@@ -108,7 +122,7 @@ class Capacity:
         elif self._ticks * _TICK_S < elapsed_s / 2:
             self._busy_windows += 1
             if self._busy_windows >= _BUSY_WINDOWS_MIN:
-                self._limit = max(REQUESTS_MIN, int(self._finished / elapsed_s * _QUEUE_S))
+                self._limit = max(REQUESTS_MIN, int(self._finished / elapsed_s * _QUEUED_WORK_S))
             self._begin_window()
         else:
             self._busy_windows = 0

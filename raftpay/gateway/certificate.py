@@ -1,4 +1,8 @@
-"""The certificate with which a gateway serves HTTPS, and its renewal."""
+"""The certificate with which a gateway serves HTTPS, and its renewal without a restart.
+
+server.py calls `try_reload` when the files change, and on SIGHUP. New connections still begin with the first TLS
+context, and a callback switches them to the renewed one during the handshake.
+"""
 
 import logging
 import ssl
@@ -24,13 +28,15 @@ class HttpsCertificate:
         self.watch: Final = CertificateWatch([certificate, key])
         # Every connection begins with this context, so all workers accept each other's session tickets.
         self.context: Final = self._load()
+        # When the chain in use expires, for /metrics. It is None if the dates cannot be read.
         self.expiry = _try_expiry(own_chain(self.context))
 
     def try_reload(self) -> bool:
         """Use the files' present content for new connections. If it is unusable, log why and keep the old."""
         try:
             renewed = self._load()
-            # The dates come from a handshake, because the file may have changed again since it was loaded.
+            # `own_chain` reads the dates by a handshake in memory, because the file may have changed again since it was
+            # loaded. The certificate itself comes first, and then its issuers.
             chain = own_chain(renewed)
             if chain:
                 self._check_current(chain[0])
@@ -54,13 +60,16 @@ class HttpsCertificate:
             ) from error
         return context
 
-    def _check_current(self, own: Expiry) -> None:
-        """Check only the certificate's own dates, because callers may know another path to a CA."""
-        begins_s = own.expires_s - own.lifetime_s
-        if not begins_s <= time.time() < own.expires_s:
+    def _check_current(self, dates: Expiry) -> None:
+        """Raise ConfigError unless the certificate is valid now.
+
+        The dates of its issuers are not checked, because callers may know another path to a CA.
+        """
+        begins_s = dates.expires_s - dates.lifetime_s
+        if not begins_s <= time.time() < dates.expires_s:
             raise ConfigError(
                 f"{self._certificate} is valid from {utc_text(begins_s * 10**9)} to "
-                f"{utc_text(own.expires_s * 10**9)} UTC, expected one that is valid now. Renew it, or correct "
+                f"{utc_text(dates.expires_s * 10**9)} UTC, expected one that is valid now. Renew it, or correct "
                 "this machine's clock"
             )
 

@@ -1,6 +1,8 @@
 """The pool of raftpay clients in a gateway. Each token gets its own clients, so the nodes enforce all rights.
 
-A client that has no connection takes over an idle one (client/connection_reuse.py), for one more round trip.
+A token has a *reader*, its client for reads, and a *writer* for each lineage to which it writes. Repeats after a loss
+have writers of their own. A client without a connection to a node takes over another client's idle connection
+(client/connection_reuse.py), which costs one more round trip.
 
 A ledger's lineage is a number that changes with every restore that may have lost payments. An ordinary client remembers
 the first lineage that it sees, and stops writing when it changes. That would not protect a gateway, which forgets it in
@@ -27,13 +29,14 @@ from raftpay.protocol.status import NodeStatus
 
 # One token gets at most this many cached clients. Each Raftpay-Lineage value needs its own, so a caller who makes up
 # values could otherwise evict the clients of other tokens.
-_OF_ONE_TOKEN_MAX: Final = 4
+_CLIENTS_PER_TOKEN_MAX: Final = 4
 
 
-def restored_problem(known: int) -> ProblemError:
+def restored_problem(expected: int) -> ProblemError:
+    """Build the error for a write that expects the lineage `expected`, which the ledger does not have."""
     return problem(
         "restored",
-        f"this write is for lineage {known}, but the ledger has another: it was restored, and acknowledged "
+        f"this write is for lineage {expected}, but the ledger has another: it was restored, and acknowledged "
         "payments may be missing, or it is a test copy. The operator brings them back (`raftpay reconcile`), and "
         f"then admits writes (`raftpay admit`, or --lineage). If you send the header {LINEAGE}, find out what is "
         "missing, and then send the `lineage` of GET /v1/cluster",
@@ -45,6 +48,7 @@ class AdmittedLineage:
 
     def __init__(self, lineage: int) -> None:
         self.lineage = lineage
+        # The epoch in which `lineage` was admitted, or 0 while it is still the value of --lineage.
         self._epoch_number = 0
         # The bootstrap ids of the clusters that the admitted ledger has replaced. They may still call themselves live.
         self._ancestors: Sequence[int] = ()
@@ -65,6 +69,7 @@ class AdmittedLineage:
         return is_live and status.is_ready and status.epoch.lineage != self.lineage
 
     def _adopt(self, status: NodeStatus) -> None:
+        """Take over the lineage in a node's status, if the operator has admitted writes to it (`raftpay admit`)."""
         epoch = status.epoch
         # The epoch number grows with each restore. A lower one comes from a replaced cluster, so it is ignored.
         if epoch.is_open and epoch.lineage and epoch.is_admitted and epoch.number >= self._epoch_number:
@@ -79,7 +84,8 @@ class ClientPool:
     def __init__(self, addresses: Sequence[str], nodes_ca: Path | None, limits: Limits) -> None:
         self._addresses = addresses
         self._limits = limits
-        # The cached clients, least recently used first. Key: (token, lineage or None for reads, resends lost writes).
+        # The cached clients, least recently used first. The key is (token, lineage, repeats): `lineage` is None for a
+        # reader, and `repeats` is True for a client that marks its writes as repeats.
         self._clients: OrderedDict[tuple[str, int | None, bool], RecordClient] = OrderedDict()
         self._counts_by_token: Counter[str] = Counter()
         # The roles of each accepted token, as a node named them at its login.
@@ -90,10 +96,12 @@ class ClientPool:
         self._closing: set[asyncio.Task[None]] = set()
         # All clients share the known node addresses, so a new client connects even if all original nodes are gone.
         self._clusters = KnownClusters()
+        # The connections that the clients pass among themselves, or None without TLS.
         self._sockets = None if nodes_ca is None else SharedSockets(nodes_ca, self._uses.__contains__)
-        # The lineage that the live ledger last reported. It only saves a question: the nodes check every write.
+        # The lineage that the live ledger last reported, or None before its first report. It only saves a status
+        # request, so it may be stale: the nodes check every write.
         self._live_lineage: int | None = None
-        self.logins: Final = Logins(limits, self._try_token)
+        self.logins: Final = Logins(limits, self._validate_token)
         if nodes_ca is None:
             self.logins.accepted.add("")
 
@@ -108,12 +116,14 @@ class ClientPool:
         """Return the client for writes with this accepted token, or None if `writer` must check the lineage first."""
         client = self.try_get(token, lineage, repeats=repeats)
         if client is None and lineage == self._live_lineage:
-            client = self._keep(token, lineage, self._new(token, lineage, repeats=repeats), repeats=repeats)
+            client = self._add_to_cache(
+                token, lineage, self._new_client(token, lineage, repeats=repeats), repeats=repeats
+            )
         return client
 
     def reader(self, token: str) -> RecordClient:
         """Return the client for reads with this token, which `logins` must have accepted already."""
-        return self.try_get(token, None) or self._keep(token, None, self._new(token, None))
+        return self.try_get(token, None) or self._add_to_cache(token, None, self._new_client(token, None))
 
     async def writer(self, token: str, lineage: int, *, reader: RecordClient, repeats: bool) -> RecordClient:
         """Return the client for writes with this token to the given lineage. Raises ProblemError or ClientError."""
@@ -125,8 +135,8 @@ class ClientPool:
             self._live_lineage = status.epoch.lineage
             if lineage != self._live_lineage:
                 raise restored_problem(lineage)
-        return self.try_get(token, lineage, repeats=repeats) or self._keep(
-            token, lineage, self._new(token, lineage, repeats=repeats), repeats=repeats
+        return self.try_get(token, lineage, repeats=repeats) or self._add_to_cache(
+            token, lineage, self._new_client(token, lineage, repeats=repeats), repeats=repeats
         )
 
     def forget(self, token: str) -> None:
@@ -148,16 +158,16 @@ class ClientPool:
             if self._sockets is not None:
                 self._sockets.offer_idle()
             if client in self._dropped:
-                self._drop(client)
+                self._close_when_unused(client)
 
     async def close(self) -> None:
         await asyncio.gather(*(client.close() for client in (*self._clients.values(), *self._dropped)), *self._closing)
 
     def _evict(self, key: tuple[str, int | None, bool]) -> None:
-        self._drop(self._clients.pop(key))
+        self._close_when_unused(self._clients.pop(key))
         self._counts_by_token[key[0]] -= 1
 
-    def _drop(self, client: RecordClient) -> None:
+    def _close_when_unused(self, client: RecordClient) -> None:
         if client in self._uses:
             self._dropped.add(client)
             return
@@ -165,8 +175,9 @@ class ClientPool:
         self._closing.add(task := asyncio.create_task(client.close()))
         task.add_done_callback(self._closing.discard)
 
-    async def _try_token(self, token: str) -> None:
-        client = self._new(token, None)
+    async def _validate_token(self, token: str) -> None:
+        """Log in to a node with the token, and cache the client as its reader. Raises Rejected for a wrong token."""
+        client = self._new_client(token, None)
         assert isinstance(client, TokenClient), "without TLS, there is no token to try"
         self.hold(client)
         try:
@@ -178,11 +189,11 @@ class ClientPool:
             self.release(client)
         self._roles[token] = client.known.roles
         if self.try_get(token, None):
-            self._drop(client)
+            self._close_when_unused(client)
         else:
-            self._keep(token, None, client)
+            self._add_to_cache(token, None, client)
 
-    def _new(self, token: str, lineage: int | None, *, repeats: bool = False) -> RecordClient:
+    def _new_client(self, token: str, lineage: int | None, *, repeats: bool = False) -> RecordClient:
         options = {"deadline_s": self._limits.deadline_s, "lineage": lineage, "repeats": repeats}
         if self._sockets is None:
             client = RecordClient(self._addresses, **options)
@@ -192,10 +203,12 @@ class ClientPool:
         client.known.roles = self._roles.get(token, frozenset())
         return client
 
-    def _keep(self, token: str, lineage: int | None, client: RecordClient, *, repeats: bool = False) -> RecordClient:
+    def _add_to_cache(
+        self, token: str, lineage: int | None, client: RecordClient, *, repeats: bool = False
+    ) -> RecordClient:
         self._clients[token, lineage, repeats] = client
         self._counts_by_token[token] += 1
-        if self._counts_by_token[token] > _OF_ONE_TOKEN_MAX:
+        if self._counts_by_token[token] > _CLIENTS_PER_TOKEN_MAX:
             self._evict(next(key for key in self._clients if key[0] == token))
         elif len(self._clients) > self._limits.clients_max:
             self._evict(next(iter(self._clients)))

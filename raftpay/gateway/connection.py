@@ -1,14 +1,17 @@
 """One HTTP connection. It takes requests from request_reader.py, and writes their replies in order.
 
-A connection has one task, and a request has none. So the requests that arrive in one turn of the event loop go through
-each step together: they are received, then parsed and checked, sent to the cluster in one message
-(client/connections/batchers.py), and their replies are built and then written.
+server.py creates an HttpConnection for each accepted socket. The *caller* is the HTTP client at the other end, and the
+*head* of a request or reply is its first line and its headers.
+
+A connection has one task, which serves its requests one after another. The requests that arrive on different
+connections in one turn of the event loop go through each step together: they are received, then parsed and checked,
+sent to the cluster in one message (client/connections/batchers.py), and their replies are built and then written.
 
 Received bytes are parsed only when the task needs them. So a caller who sends faster than it is answered fills a short
 queue of bytes, and then has to wait.
 
-A caller who ends its side of the connection still gets its replies (RFC 9112, section 9.6). One who has closed the
-connection looks the same until a write to it fails. From then on, none of its requests is begun.
+A caller who ends its side of the connection still gets its replies (RFC 9112, section 9.6). A caller who has
+closed the connection looks the same until a write to it fails. From then on, none of its requests is begun.
 """
 
 import asyncio
@@ -44,7 +47,10 @@ class HttpRequest(ParsedRequest, kw_only=True):
 
 
 class ReplyStream:
-    """A reply that is written piece by piece, and whose head is written at once."""
+    """A reply whose body is written piece by piece. The constructor writes the head.
+
+    `length` is the size of the body, or None if it is not known in advance.
+    """
 
     def __init__(self, request: HttpRequest, status: int, headers: dict[str, str], length: int | None) -> None:
         self.status: Final = status
@@ -59,8 +65,9 @@ class ReplyStream:
             # Without chunks, only closing the connection tells the reader where the body ends.
             request.keep_alive = False
             self._connection.reset_on_close(is_on=True)
+        # If the caller still holds its body back, nobody can tell where its next request would begin.
         request.keep_alive &= not request.awaits_continue
-        head = _head(int(time.time()), request.version, request.keep_alive, status, *headers.items())
+        head = _encode_head(int(time.time()), request.version, request.keep_alive, status, *headers.items())
         self._connection.write(head + b"\r\n")
 
     async def write(self, piece: bytes) -> None:
@@ -75,9 +82,13 @@ class ReplyStream:
 
 
 @lru_cache(maxsize=64)
-def _head(time_s: int, version: str, keep_alive: bool, status: int, *headers: tuple[str, str]) -> bytes:
-    """Return a reply's status line and headers. Raises ValueError if a header has a control character."""
+def _encode_head(time_s: int, version: str, keep_alive: bool, status: int, *headers: tuple[str, str]) -> bytes:
+    """Return a reply's status line and headers. Raises ValueError if a header has a control character.
+
+    The time is a parameter so that a cached head is reused only within the second of its Date header.
+    """
     lines = [f"HTTP/{version} {status} {HTTPStatus(status).phrase}"]
+    # Only a departure from the version's default needs the header: HTTP/1.0 closes, and HTTP/1.1 keeps alive.
     if version == ("1.0" if keep_alive else "1.1"):
         lines.append("Connection: keep-alive" if keep_alive else "Connection: close")
     lines += ["Cache-Control: no-store", "X-Content-Type-Options: nosniff", *map(": ".join, headers)]
@@ -86,8 +97,8 @@ def _head(time_s: int, version: str, keep_alive: bool, status: int, *headers: tu
     return "\r\n".join([*lines, f"Date: {formatdate(time_s, usegmt=True)}", ""]).encode()
 
 
-def _encoded(reply: HttpReply, method: str, version: str, *, keep_alive: bool) -> bytes:
-    head = _head(int(time.time()), version, keep_alive, reply.status, *reply.headers.items())
+def _encode_reply(reply: HttpReply, method: str, version: str, *, keep_alive: bool) -> bytes:
+    head = _encode_head(int(time.time()), version, keep_alive, reply.status, *reply.headers.items())
     if method != "HEAD":
         return b"%bContent-Length: %d\r\n\r\n%b" % (head, len(reply.body), reply.body)
     return b"%bContent-Length: %d\r\n\r\n" % (head, len(reply.body)) if reply.body else head + b"\r\n"
@@ -124,7 +135,7 @@ class HttpConnection(asyncio.Protocol):
         # Since when the connection has waited for a request's head, or None while it serves a request.
         self._idle_since_s: float | None = self._loop.time()
         # The task waits on this for bytes, for room to write, or for the loss of the connection.
-        self._change: asyncio.Future[None] | None = None
+        self._wakeup: asyncio.Future[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # The cast is needed because uvloop's transports do not inherit from asyncio's.
@@ -138,7 +149,7 @@ class HttpConnection(asyncio.Protocol):
         self._by_token.assign(self.transport)
         self._idle_timer = self._loop.call_later(self._idle_s_max, self._check_idle)
         self._tasks[self] = task = self._loop.create_task(self._serve())
-        task.add_done_callback(self._end)
+        task.add_done_callback(self._close)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.has_ended = True
@@ -149,7 +160,7 @@ class HttpConnection(asyncio.Protocol):
     def eof_received(self) -> bool:
         self.has_ended = True
         self._wake()
-        return True
+        return True  # This keeps the transport open for the replies.
 
     def data_received(self, data: bytes) -> None:
         if len(data) <= PIECE_BYTES:
@@ -180,12 +191,15 @@ class HttpConnection(asyncio.Protocol):
     async def drain(self) -> None:
         """Wait until the caller has read most of what was written. Raises ConnectionError if it has gone."""
         while self._is_writing_paused and not self.transport.is_closing():
-            await self._next_change()
+            await self._next_wakeup()
         if self.transport.is_closing():
             raise ConnectionResetError("the caller has gone")
 
     def reset_on_close(self, *, is_on: bool) -> None:
-        """While this is on, the caller sees any end of the connection as an error, even if this process is killed."""
+        """Choose whether closing the socket sends a TCP reset, even if this process is killed.
+
+        A reply that ends only with its connection needs this, or else a body that was cut short would look complete.
+        """
         self._resets_on_close = is_on
         self._set_option(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_on, 0))
 
@@ -197,7 +211,7 @@ class HttpConnection(asyncio.Protocol):
             if self._unparsed:
                 self._parse()
             else:
-                await self._next_change()
+                await self._next_wakeup()
         return piece
 
     async def _serve(self) -> None:
@@ -207,7 +221,7 @@ class HttpConnection(asyncio.Protocol):
             # Wait for a request. This is inline, because a call here would cost each request a coroutine.
             while not reader.requests:
                 if reader.error is not None:
-                    self.write(_encoded(reply_of(reader.error), "", "1.0", keep_alive=False))
+                    self.write(_encode_reply(reply_of(reader.error), "", "1.0", keep_alive=False))
                     await self._linger()
                     return
                 if self._unparsed:
@@ -215,7 +229,7 @@ class HttpConnection(asyncio.Protocol):
                 elif self.has_ended:
                     return
                 else:
-                    await self._next_change()
+                    await self._next_wakeup()
             if self.transport.is_closing():
                 return
             self._idle_since_s = None
@@ -227,9 +241,10 @@ class HttpConnection(asyncio.Protocol):
                     request.keep_alive = False
                 # Let the other requests of this turn build their replies first. Each write wakes its reader, which may
                 # take over the core, so doing the writes together saves processor time on both sides.
-                encoded = _encoded(reply, request.method, request.version, keep_alive=request.keep_alive)
+                encoded = _encode_reply(reply, request.method, request.version, keep_alive=request.keep_alive)
                 self._loop.call_soon(self.write, encoded)
-            # Usually the next step is to wait for a request, and the reply is written meanwhile.
+            # Usually the next step is to wait for a request, and the reply is written meanwhile. In any other case, the
+            # reply must be written first.
             is_ending = self.has_ended or not request.keep_alive
             must_finish = self._has_more(request) or is_ending or self._is_writing_paused
             if must_finish and not await self._try_finish(request):
@@ -242,11 +257,11 @@ class HttpConnection(asyncio.Protocol):
 
     async def _try_finish(self, request: HttpRequest) -> bool:
         """Wait until the reply is written, skip the rest of the body, and return whether another request may follow."""
-        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # This lets the write run that `_serve` has scheduled.
         try:
             await self.drain()
             if self._resets_on_close:
-                # The reply is whole once the kernel has its last byte.
+                # Wait until the kernel has the last byte. The reply is then complete, and a normal close is right.
                 self.transport.set_write_buffer_limits(0)
                 await self.drain()
                 self.reset_on_close(is_on=False)
@@ -271,9 +286,9 @@ class HttpConnection(asyncio.Protocol):
                 while not self.has_ended:
                     self._unparsed.clear()
                     self._resume_reading()
-                    await self._next_change()
+                    await self._next_wakeup()
 
-    def _end(self, _task: asyncio.Task[None]) -> None:
+    def _close(self, _task: asyncio.Task[None]) -> None:
         if self._resets_on_close:
             self.transport.abort()  # With TLS, `close` would announce a regular end.
         else:
@@ -296,15 +311,16 @@ class HttpConnection(asyncio.Protocol):
             with contextlib.suppress(OSError):  # The caller may have gone already.
                 own_socket.setsockopt(level, option, value)
 
-    def _next_change(self) -> asyncio.Future[None]:
-        self._change = change = self._loop.create_future()
-        return change
+    def _next_wakeup(self) -> asyncio.Future[None]:
+        self._wakeup = wakeup = self._loop.create_future()
+        return wakeup
 
     def _wake(self) -> None:
-        if (change := self._change) is not None and not change.done():
-            change.set_result(None)
+        if (wakeup := self._wakeup) is not None and not wakeup.done():
+            wakeup.set_result(None)
 
     def _check_idle(self) -> None:
+        """Close the connection if it has waited too long for a request, or else set the timer again."""
         idle_s = 0.0 if self._idle_since_s is None else self._loop.time() - self._idle_since_s
         if idle_s >= self._idle_s_max:
             self.transport.close()

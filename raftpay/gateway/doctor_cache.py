@@ -1,4 +1,7 @@
-"""Shares cluster health checks among the callers with one token, so that more dashboards add no load on the nodes."""
+"""Shares cluster health checks among the callers with one token, so that more dashboards add no load on the nodes.
+
+A Doctor (health/doctor.py) polls all nodes and diagnoses the cluster. The routes in api/cluster.py show its results.
+"""
 
 import asyncio
 import time
@@ -10,7 +13,9 @@ from raftpay.health.doctor import Doctor
 from raftpay.health.findings import Diagnosis
 from raftpay.health.observations import ObservedNode
 
+# A finished check is reused until this long after it began.
 _FRESH_S: Final = 0.25
+# A token's Doctor, which remembers what it has learned of the nodes, is dropped after this long without a check.
 _KEPT_S: Final = 120.0
 _ANSWER_TIMEOUT_S: Final = 1.0
 
@@ -33,11 +38,12 @@ class DoctorCache:
         now = time.monotonic()
         cached = self._cached.get(client)
         if cached is None or (cached.task.done() and now - cached.begun_at > _FRESH_S):
-            self._cached = {one: last for one, last in self._cached.items() if now - last.begun_at < _KEPT_S}
+            self._cached = {key: entry for key, entry in self._cached.items() if now - entry.begun_at < _KEPT_S}
             doctor = cached.doctor if cached else Doctor(client, timeout_s=_ANSWER_TIMEOUT_S)
             cached = self._cached[client] = _CachedExamination(
                 doctor, asyncio.create_task(_examine(doctor, client)), now
             )
+        # Other callers may await the same task, so this caller's cancellation must not cancel it.
         return await asyncio.shield(cached.task)
 
 

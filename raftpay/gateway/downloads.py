@@ -1,4 +1,4 @@
-"""Streams reports as files."""
+"""Streams reports, such as statements, as CSV or XML files. The routes in api/ produce the pieces."""
 
 import contextlib
 from collections.abc import AsyncGenerator
@@ -27,7 +27,7 @@ async def download(call: ApiCall, media_type: str, pieces: AsyncGenerator[bytes]
     async with contextlib.aclosing(pieces):
         try:
             first = await anext(pieces)
-        except ConfigError as error:
+        except ConfigError as error:  # The file format cannot express something, such as the account's currency.
             raise problem("field", str(error), field="id") from error
         try:
             call.begin(media_type)

@@ -3,6 +3,10 @@
 One task follows the stream, and caches its latest pages as JSON. A reader whose cursor is in the cache is served from
 there. A reader that is further behind reads from the nodes until it has caught up, and shares those pages with readers
 at the same cursor. Nothing is queued per reader, so a slow reader uses no memory and delays nobody.
+
+api/changes.py serves server-sent events from here. A *cursor* is a position in the stream, and a reader asks for the
+events after it. `rewinds` is the reader's declaration that it can undo events that a restore has lost. It changes the
+cursors, so readers with and without it do not share a subscription.
 """
 
 import asyncio
@@ -17,16 +21,18 @@ from raftpay.client import AsyncClient
 from raftpay.errors import ClientError, CursorLost, NotCommitted, detached
 from raftpay.ledger import Change, ChangePage, Loss
 
+# Each feed caches this many bytes of the latest events, and this many pages for readers that are further behind.
 KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
 OLDER_PAGES_MAX: Final = 16
 # Each reader gets a page, possibly empty, at least this often. A revoked token is noticed within the same time.
 HEARTBEAT_S: Final = 2.0
-_LINGER_S: Final = 10.0
+# A feed ends when nobody has read from it for this long.
+_IDLE_S_MAX: Final = 10.0
 
 
 @dataclass(frozen=True, slots=True)
 class EncodedPage:
-    """A page of the change stream, together with the JSON encoding of each event in `bodies`."""
+    """A ChangePage (ledger/records.py) together with the JSON encoding of each event in `bodies`."""
 
     changes: Sequence[Change]
     bodies: Sequence[bytes]
@@ -37,35 +43,38 @@ class EncodedPage:
 
 
 class _Feed:
+    """One shared subscription, with its cache. `follow_task` polls the end of the stream until the feed ends."""
+
     def __init__(self, client: AsyncClient, encoder: ChangeEncoder, *, rewinds: bool) -> None:
         self._client = client
         self._encoder = encoder
-        self._page = partial(client.changes_page, rewinds=rewinds)
+        self._fetch_page = partial(client.changes_page, rewinds=rewinds)
         self._loop = asyncio.get_running_loop()
         # For each recent cursor, the cached page that follows it, and the offset of the next event in that page.
-        self._after: dict[str, tuple[EncodedPage, int]] = {}
+        self._cached_after: dict[str, tuple[EncodedPage, int]] = {}
         # The cursors and the size in bytes of each cached page, oldest first, for eviction.
         self._pages: deque[tuple[list[str], int]] = deque()
         self._kept_bytes = 0
         # The fetches of pages that are older than the cache, by cursor. `_older_kept` lists those that have finished.
         self._older: dict[str, asyncio.Task[EncodedPage]] = {}
         self._older_kept: deque[str] = deque()
-        # The empty page that a reader gets once it has caught up with the end of the stream.
-        self._end = EncodedPage((), (), "", is_end=True)
-        self._step = asyncio.Event()
+        # The empty page that a reader gets once it has caught up. Its cursor is "" until the first poll is answered.
+        self._end_page = EncodedPage((), (), "", is_end=True)
+        # This event is set, and replaced with a new one, after each poll. It is also set when the feed ends.
+        self._polled = asyncio.Event()
         self._failure: ClientError | None = None
-        self._read_at = self._loop.time()
-        self.tail: Final = self._loop.create_task(self._follow())
-        self.tail.add_done_callback(lambda _: self._step.set())
+        self._last_read_s = self._loop.time()
+        self.follow_task: Final = self._loop.create_task(self._follow())
+        self.follow_task.add_done_callback(lambda _: self._polled.set())
 
     async def _follow(self) -> None:
         try:
-            self._reach(await self._page("end"))
+            self._set_end(await self._fetch_page("end"))
             self._wake()
-            while self._loop.time() - self._read_at < _LINGER_S:
-                page = await self._page(self._end.cursor, wait_s=HEARTBEAT_S)
-                await self._keep(page)
-                self._reach(page)
+            while self._loop.time() - self._last_read_s < _IDLE_S_MAX:
+                page = await self._fetch_page(self._end_page.cursor, wait_s=HEARTBEAT_S)
+                await self._cache_page(page)
+                self._set_end(page)
                 self._wake()
         except CursorLost:
             # A restore has invalidated the feed's cursor. Report no error, because a reader's own cursor may be valid.
@@ -73,23 +82,25 @@ class _Feed:
         except ClientError as error:
             self._failure = detached(error)
 
-    def _reach(self, page: ChangePage) -> None:
-        self._end = EncodedPage((), (), page.cursor, is_end=True, losses=page.losses, is_copy=page.is_copy)
+    def _set_end(self, page: ChangePage) -> None:
+        self._end_page = EncodedPage((), (), page.cursor, is_end=True, losses=page.losses, is_copy=page.is_copy)
 
-    async def _encoded(self, page: ChangePage) -> EncodedPage:
+    async def _encode_page(self, page: ChangePage) -> EncodedPage:
         bodies = await self._encoder.encode(self._client, page.items)
         return EncodedPage(page.items, bodies, page.cursor, page.is_end, page.losses, page.is_copy)
 
     def _wake(self) -> None:
-        self._step.set()
-        self._step = asyncio.Event()
+        self._polled.set()
+        self._polled = asyncio.Event()
 
-    async def _keep(self, page: ChangePage) -> None:
-        if page.cursor == self._end.cursor:
+    async def _cache_page(self, page: ChangePage) -> None:
+        """Cache a page that follows the present end of the stream, and evict the oldest pages beyond the limit."""
+        if page.cursor == self._end_page.cursor:
             return
-        events = await self._encoded(page)
-        cursors = [self._end.cursor, *(one.cursor for one in page.items if one.cursor != page.cursor)]
-        self._after.update((cursor, (events, offset)) for offset, cursor in enumerate(cursors))
+        events = await self._encode_page(page)
+        # A reader may enter the page at its start, or after any event. The page's own cursor leads to the next page.
+        cursors = [self._end_page.cursor, *(change.cursor for change in page.items if change.cursor != page.cursor)]
+        self._cached_after.update((cursor, (events, offset)) for offset, cursor in enumerate(cursors))
         # Count 1 KiB extra per page, so that pages without any event that this token can see are evicted too.
         size = sum(map(len, events.bodies)) + 1024
         self._pages.append((cursors, size))
@@ -98,35 +109,35 @@ class _Feed:
             cursors, size = self._pages.popleft()
             self._kept_bytes -= size
             for cursor in cursors:
-                del self._after[cursor]
+                del self._cached_after[cursor]
 
-    async def wait_step(self, cursor: str) -> None:
+    async def wait_for_poll(self, cursor: str) -> None:
         """Wait for the feed's next poll of the ledger, unless it has events after `cursor` already or has ended."""
-        if cursor not in self._after and not self.tail.done():
-            await self._step.wait()
+        if cursor not in self._cached_after and not self.follow_task.done():
+            await self._polled.wait()
 
     async def read(self, after: str) -> EncodedPage:
         """Return the events that follow the cursor, or an empty page at the end of the stream. Raises ClientError."""
-        self._read_at = self._loop.time()
-        if not self._end.cursor:
-            await self.wait_step(after)
-        if self.tail.done():
+        self._last_read_s = self._loop.time()
+        if not self._end_page.cursor:
+            await self.wait_for_poll(after)
+        if self.follow_task.done():
             raise detached(self._failure or NotCommitted("the gateway has stopped following the ledger"))
-        if after == self._end.cursor:
-            return self._end
-        if after in self._after:
-            events, offset = self._after[after]
+        if after == self._end_page.cursor:
+            return self._end_page
+        if after in self._cached_after:
+            events, offset = self._cached_after[after]
             return replace(events, changes=events.changes[offset:], bodies=events.bodies[offset:], is_end=False)
         task = self._older.get(after)
         if task is None:
             task = self._older[after] = self._loop.create_task(self._read_older(after))
-            task.add_done_callback(lambda _: self._trim(after))
+            task.add_done_callback(lambda _: self._keep_or_drop_older(after))
         return await asyncio.shield(task)
 
     async def _read_older(self, after: str) -> EncodedPage:
-        return await self._encoded(await self._page(after))
+        return await self._encode_page(await self._fetch_page(after))
 
-    def _trim(self, after: str) -> None:
+    def _keep_or_drop_older(self, after: str) -> None:
         """Keep a fetched page for other readers, unless the fetch failed or the page is the last and could grow."""
         task = self._older[after]
         if task.cancelled() or task.exception() or task.result().is_end:
@@ -153,20 +164,20 @@ class Feeds:
             yield events
             after = events.cursor
             if events.is_end:
-                await feed.wait_step(after)
+                await feed.wait_for_poll(after)
 
     def _feed(self, client: AsyncClient, *, rewinds: bool) -> _Feed:
         feed = self._feeds.get(key := (client, rewinds))
-        if feed is None or feed.tail.done():
+        if feed is None or feed.follow_task.done():
             feed = self._feeds[key] = _Feed(client, self.encoder, rewinds=rewinds)
-            feed.tail.add_done_callback(lambda _: self._feeds.get(key) is feed and self._feeds.pop(key))
+            feed.follow_task.add_done_callback(lambda _: self._feeds.get(key) is feed and self._feeds.pop(key))
         return feed
 
     def end(self) -> None:
         self.is_ended = True
         for feed in self._feeds.values():
-            feed.tail.cancel()
+            feed.follow_task.cancel()
 
     async def close(self) -> None:
         self.end()
-        await asyncio.gather(*(feed.tail for feed in self._feeds.values()), return_exceptions=True)
+        await asyncio.gather(*(feed.follow_task for feed in self._feeds.values()), return_exceptions=True)

@@ -1,4 +1,9 @@
-"""The types of the HTTP API's fields. Amounts are strings, because JavaScript's numbers lose digits above 2^53."""
+"""The types of the fields in the HTTP API's bodies and queries, for the structs in api/.
+
+msgspec enforces each `Meta` when it decodes a request, and openapi.py publishes it. Amounts are strings of minor units,
+such as cents, because JavaScript's numbers lose digits above 2^53. In a pattern, `[!-~]` is any printable ASCII
+character except the space.
+"""
 
 from datetime import date
 from typing import Annotated, Final, Literal
@@ -19,6 +24,7 @@ Id = Annotated[str, Meta(pattern=rf"^[!-~]{{1,{ID_LENGTH_MAX}}}\Z")]
 # Matches the ids that the ledger generates: of audit events, the two audit accounts, and the remainders of changed
 # holds. They contain a space, so no caller can create such an id.
 OWN_IDS: Final = f"(act|raftpay) [0-9a-z]{{1,20}}|[!-~]{{1,{ID_LENGTH_MAX}}} [0-9]{{1,20}}"
+# An id that can be read: one that a caller has chosen, or one that the ledger has generated.
 ShownId = Annotated[str, Meta(pattern=rf"^([!-~]{{1,{ID_LENGTH_MAX}}}|{OWN_IDS})\Z")]
 Amount = Annotated[str, Meta(pattern=r"^(0|[1-9][0-9]{0,18})\Z", description="Minor units.", examples=["1234"])]
 SignedAmount = Annotated[str, Meta(pattern=r"^(0|-?[1-9][0-9]{0,18})\Z", description="Minor units.")]
@@ -29,6 +35,7 @@ Code = Annotated[Whole, Meta(ge=0, le=CODE_MAX, description="A category of your 
 Reference = Annotated[str, Meta(max_length=REFERENCE_LENGTH_MAX)]
 # A currency filter accepts "", because generated API clients send that default value explicitly.
 CurrencyFilter = Annotated[str, Meta(pattern=rf"^[A-Z0-9._-]{{0,{CURRENCY_LENGTH_MAX}}}\Z", examples=["EUR"])]
+# A key and a value of metadata.
 Key = Annotated[str, Meta(min_length=1, max_length=METADATA_KEY_LENGTH_MAX)]
 Value = Annotated[str, Meta(max_length=METADATA_VALUE_LENGTH_MAX)]
 Metadata = Annotated[dict[Key, Value], Meta(max_length=METADATA_PAIRS_MAX)]

@@ -1,4 +1,8 @@
-"""Base types for request bodies and query parameters, and helpers that the route handlers in api/ share."""
+"""Base types for request bodies and query parameters, and helpers that the route handlers in api/ share.
+
+A *view* is the JSON form of a ledger record (app/views.py). It shows the number of decimals of its currency. Those of
+ISO 4217 currencies (`FIXED`) are built in, and the others (`Units`) must be fetched from the ledger.
+"""
 
 from collections.abc import Awaitable, Callable
 from typing import Annotated, TypeVar
@@ -23,6 +27,7 @@ class ApiInput(Struct, frozen=True, forbid_unknown_fields=True, gc=False):
     """The base of all request bodies and query parameters. An unknown field is refused, so a typo is never ignored."""
 
     def fields(self, **more: object) -> Fields:
+        """Return this input's fields as a dict, for the builders in app/requests.py. `more` adds or replaces some."""
         return structs.asdict(self) | more
 
 
@@ -42,10 +47,12 @@ class SearchParams(PageParams, frozen=True):
 
     @property
     def pair(self) -> dict[str, str] | None:
+        """The `metadata` parameter as a filter of one key and value, or None if it was not given."""
         key, _, value = self.metadata.partition("=")
         return {key: value} if key else None
 
     def check_only_ids(self) -> None:
+        """Raise ProblemError if the search by `id` has any other parameter than `limit`."""
         if self != type(self)(id=self.id, limit=self.limit):
             raise problem("field", "id: found other filters beside it, expected it alone", field="id")
 
@@ -60,12 +67,13 @@ def require_record(records: list[Record | None], what: str, id_: str) -> Record:
 async def read_back(
     call: ApiCall, look_up: Callable[[list[str]], Awaitable[list[view_cache.Record | None]]], id_: str
 ) -> tuple[view_cache.Record, Units]:
-    """Look up a record that was just written, and its currency's decimals, if the node's reply lacked them."""
+    """Look up a record that was just written, and its currency's decimals. Use it if the node's reply lacked them."""
     try:
         (record,) = await look_up([id_])
         if record is None:
             raise _read_back_failed("it was not found")
-        return await record_view(call, lambda record, known: (record, known), record)
+        # This "view" only pairs the record with the decimals that `record_view` has fetched.
+        return await record_view(call, lambda record, units: (record, units), record)
     except ClientError as error:
         raise _read_back_failed(error.args[0]) from error
 
@@ -80,7 +88,11 @@ async def record_view(
 
 
 def check_outcome(call: ApiCall, outcome: Outcome[Result], *, flags: int = 0, is_transaction: bool = False) -> None:
-    """Set status 201 for a new event, or Idempotent-Replayed for a repeat. Raises ProblemError for a refusal."""
+    """Set the reply's status from the outcome of a write. Raises ProblemError for a refusal.
+
+    A new record gets 201. One that an earlier request has created gets 200 and the header Idempotent-Replayed. The
+    transfer's `flags` and `is_transaction` are needed to tell whether a refusal has spent the id.
+    """
     if outcome.result == 0:  # 0 is CREATED in every result enum.
         call.status = 201
     elif outcome.is_ok:
@@ -89,6 +101,7 @@ def check_outcome(call: ApiCall, outcome: Outcome[Result], *, flags: int = 0, is
         refused = refusal(
             outcome.result, reason=outcome.reason, flags=flags, is_transaction=is_transaction, is_repeat=call.is_repeat
         )
+        # Confirm to the sender of a repeat that it was handled as one, so that its refusal has spent no id.
         raise ProblemError(
             refused, {REPEAT: "true"} if call.is_repeat and refused.retry in ("same_id", "new_id") else None
         )
@@ -100,7 +113,10 @@ def _read_back_failed(why: object) -> ProblemError:
 
 
 async def in_zone(call: ApiCall, zone: str, *texts: str) -> list[str]:
-    """Add the ledger's UTC offset to the dates and times that have none, if `zone` is "ledger"."""
+    """Apply a query's `zone` parameter, "utc" or "ledger", to the query's dates and times.
+
+    With "ledger", each text that has no UTC offset gets that of the ledger's days.
+    """
     if zone == "utc" or not any(texts):
         return list(texts)
     minutes = (await call.client.period()).offset_minutes

@@ -24,14 +24,15 @@ _LIFETIME: Final = "raftpay_gateway_certificate_lifetime_seconds"
 _GROUPS: Final = ("read", "write", "changes")
 # Metrics count requests by these outcomes. "declined" is any refusal by the ledger; the nodes' metrics have details.
 _CODES: Final = ("ok", "declined", *KINDS)
-_EDGES_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-_BUCKETS: Final = (*map(str, _EDGES_S), "+Inf")
+_BUCKET_BOUNDS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
+_BUCKETS: Final = (*map(str, _BUCKET_BOUNDS_S), "+Inf")
 # The shared memory is an array of doubles, called cells. Each worker has one row of cells for each group.
 # A row has a cell for each latency bucket, one for the sum of the latencies, and one for each outcome.
 _CELL_BYTES: Final = 8
 _COLUMNS: Final = {name: column for column, name in enumerate((*_BUCKETS, "sum", *_CODES))}
 # The offset of each (group, column name) within one worker's cells.
 _OFFSETS: Final = {key: offset for offset, key in enumerate(product(_GROUPS, _COLUMNS))}
+# The offset of the first cell in each group's row.
 _READ_ROW, _WRITE_ROW, _CHANGES_ROW = (_OFFSETS[group, _BUCKETS[0]] for group in _GROUPS)
 _SUM_COLUMN = _COLUMNS["sum"]
 _DECLINED_COLUMN = _COLUMNS["declined"]
@@ -58,10 +59,11 @@ class RequestCounts:
         cells = self._cells
         row = row + self.worker * len(_OFFSETS)
         cells[row + _COLUMNS.get(code, _DECLINED_COLUMN)] += 1
-        cells[row + bisect_left(_EDGES_S, seconds)] += 1
+        cells[row + bisect_left(_BUCKET_BOUNDS_S, seconds)] += 1
         cells[row + _SUM_COLUMN] += seconds
 
     def lines(self, *, reaches_ledger: bool) -> Iterator[str]:
+        """Yield the metrics, summed over all workers. `reaches_ledger` says that the live ledger has just answered."""
         total = {key: sum(self._cells[offset :: len(_OFFSETS)]) for key, offset in _OFFSETS.items()}
         yield f"# HELP {_REACHES} Whether a node of the live ledger has just answered\n# TYPE {_REACHES} gauge\n"
         yield f"{_REACHES} {reaches_ledger:d}\n"

@@ -1,4 +1,4 @@
-"""Replies that are written whole, and those among them that report an error. connection.py encodes them."""
+"""HttpReply, a reply that is written in one piece, and the builders of error replies. connection.py encodes them."""
 
 from collections.abc import Iterable
 from typing import Final
@@ -22,13 +22,14 @@ def json_line(value: object) -> bytes:
 
 
 def reply_of(error: ProblemError) -> HttpReply:
-    found = error.problem
+    """Return the HTTP reply that carries the error as a problem document (RFC 9457)."""
+    document = error.problem
     headers = {"Content-Type": PROBLEM_JSON, **SERVER}
-    if found.retry == "same_id":
+    if document.retry == "same_id":
         headers["Retry-After"] = "1"
-    if found.code == "token":
+    if document.code == "token":
         headers["WWW-Authenticate"] = "Bearer"
-    return HttpReply(found.status, {**headers, **error.headers}, json_line(found))
+    return HttpReply(document.status, {**headers, **error.headers}, json_line(document))
 
 
 def reply_to_other(method: str, methods: Iterable[str]) -> HttpReply:

@@ -1,4 +1,8 @@
-"""Parses a request's id, headers, query and body strictly. Anything ambiguous, such as a duplicate key, is refused."""
+"""Parses a request's id, headers, query and body strictly. Anything ambiguous, such as a duplicate key, is refused.
+
+request_reader.py has already checked the HTTP syntax. gateway.py calls these functions to build the arguments of a
+route's handler. They raise ProblemError, which becomes the error reply.
+"""
 
 import asyncio
 import json
@@ -20,20 +24,22 @@ from raftpay.gateway.routes import IDEMPOTENCY_KEY, LINEAGE, REPEAT, WAIT, Route
 from raftpay.ledger.types import ID_LENGTH_MAX
 
 _ID: Final = re.compile(rf"[!-~]{{1,{ID_LENGTH_MAX}}}")
+# A string in double quotes, in which a backslash escapes a quote or a backslash.
 _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])+)"')
-_PLACE: Final = re.compile(r"(?P<what>.*?)(?: - at (?:`key` in )?`\$\.?(?P<place>.*)`)?", re.DOTALL)
-_NAMED: Final = re.compile(r"(?:missing required|unknown) field `(.*)`", re.DOTALL)
+# Splits a message of msgspec, such as "Expected `str`, got `int` - at `$.legs[0].amount`", into complaint and place.
+_VALIDATION_ERROR: Final = re.compile(r"(?P<what>.*?)(?: - at (?:`key` in )?`\$\.?(?P<place>.*)`)?", re.DOTALL)
+_FIELD_IN_ERROR: Final = re.compile(r"(?:missing required|unknown) field `(.*)`", re.DOTALL)
 # Finds an unescaped + before a UTC offset. In a query + means a space, so 2026-01-31+01:00 would be read as 1 a.m.
 _BARE_OFFSET: Final = re.compile(r"[?&](from|to|at)=[^&]*\+(?:0[0-9]|1[0-4])(?::?[0-9]{2})?(?:&|$)")
-_OPTIONS: Final = header_names(LINEAGE, REPEAT, WAIT, "If-Match")
+_OPTION_HEADERS: Final = header_names(LINEAGE, REPEAT, WAIT, "If-Match")
 _CONTENT_TYPE: Final = istr("Content-Type")
 _CONTENT_ENCODING: Final = istr("Content-Encoding")
-_AMOUNTS: Final = ("amount", "overdraft_limit", "balance_min", "balance_max")
+_AMOUNT_FIELDS: Final = ("amount", "overdraft_limit", "balance_min", "balance_max")
 _SHOWN_LENGTH_MAX: Final = 200
-# So many query strings of at most this length are remembered with their meaning, because callers repeat a few of them.
+# Parsed queries are cached, because callers repeat a few of them. These limit their number and their length.
 _QUERIES_MAX: Final = 256
 _QUERY_LENGTH_MAX: Final = 100
-_queries: Final[dict[tuple[type, str], Any]] = {}
+_parsed_queries: Final[dict[tuple[type, str], Any]] = {}
 
 Query = TypeVar("Query", bound=msgspec.Struct)
 
@@ -60,21 +66,21 @@ def check_path_id(text: str, method: str) -> str:
 
 def key_of(request: HttpRequest) -> str:
     """Return the Idempotency-Key header, which becomes the new record's id. Quotes around it are removed."""
-    given = request.headers.getall(IDEMPOTENCY_KEY, [])
-    if len(given) != 1:
+    keys = request.headers.getall(IDEMPOTENCY_KEY, [])
+    if len(keys) != 1:
         raise problem(
             "malformed",
-            f"found {len(given)} {IDEMPOTENCY_KEY} headers, expected one: the id of the new transfer, such as a UUID. "
+            f"found {len(keys)} {IDEMPOTENCY_KEY} headers, expected one: the id of the new transfer, such as a UUID. "
             "Send the same one with every retry",
             field=IDEMPOTENCY_KEY,
         )
-    quoted = _QUOTED.fullmatch(given[0])
-    return check_id(re.sub(r"\\(.)", r"\1", quoted[1]) if quoted else given[0], IDEMPOTENCY_KEY)
+    quoted = _QUOTED.fullmatch(keys[0])
+    return check_id(re.sub(r"\\(.)", r"\1", quoted[1]) if quoted else keys[0], IDEMPOTENCY_KEY)
 
 
 def has_options(request: HttpRequest) -> bool:
     """Return whether the request has any header that changes how it is carried out. Most requests have none."""
-    return not request.headers.keys().isdisjoint(_OPTIONS)
+    return not request.headers.keys().isdisjoint(_OPTION_HEADERS)
 
 
 def check_unconditional(request: HttpRequest) -> None:
@@ -83,39 +89,41 @@ def check_unconditional(request: HttpRequest) -> None:
 
 
 def lineage_of(request: HttpRequest, default: int) -> int:
-    given = request.headers.get(LINEAGE)
-    if given is None:
+    """Return the lineage in the Raftpay-Lineage header, capped to 64 bits, or `default` without that header."""
+    header = request.headers.get(LINEAGE)
+    if header is None:
         return default
-    if not re.fullmatch("[0-9]{1,20}", given):
-        raise problem("malformed", f"{LINEAGE}: found {given[:40]!r}, expected the value of a reply", field=LINEAGE)
-    return min(int(given), 2**64 - 1)
+    if not re.fullmatch("[0-9]{1,20}", header):
+        raise problem("malformed", f"{LINEAGE}: found {header[:40]!r}, expected the value of a reply", field=LINEAGE)
+    return min(int(header), 2**64 - 1)
 
 
 def waits_for_backup(request: HttpRequest) -> bool:
-    given = request.headers.get(WAIT)
-    if given not in (None, "backup"):
-        raise problem("malformed", f"{WAIT}: found {str(given)[:40]!r}, expected backup", field=WAIT)
-    return given is not None
+    header = request.headers.get(WAIT)
+    if header not in (None, "backup"):
+        raise problem("malformed", f"{WAIT}: found {str(header)[:40]!r}, expected backup", field=WAIT)
+    return header is not None
 
 
 def is_repeat(request: HttpRequest) -> bool:
-    given = request.headers.get(REPEAT, "false")
-    if given not in ("true", "false"):
-        raise problem("malformed", f"{REPEAT}: found {given[:40]!r}, expected true or false", field=REPEAT)
-    return given == "true"
+    """Return whether the caller marks this write as a repeat of one that a recovery may have lost."""
+    header = request.headers.get(REPEAT, "false")
+    if header not in ("true", "false"):
+        raise problem("malformed", f"{REPEAT}: found {header[:40]!r}, expected true or false", field=REPEAT)
+    return header == "true"
 
 
 def arguments_of(request: HttpRequest, route: Route) -> dict[str, object]:
     """Parse a request's Idempotency-Key and query into the arguments of its handler."""
-    given: dict[str, object] = {}
+    arguments: dict[str, object] = {}
     if "key" in route.types:
-        given["key"] = key_of(request)
+        arguments["key"] = key_of(request)
     if "query" in route.types:
-        given["query"] = query_of(request, route.types["query"])
+        arguments["query"] = query_of(request, route.types["query"])
     elif "?" in request.raw_path:
         # This route takes no query. ApiInput has no fields, so this call refuses any parameter.
         query_of(request, ApiInput)
-    return given
+    return arguments
 
 
 def query_of(request: HttpRequest, kind: type[Query]) -> Query:
@@ -124,13 +132,13 @@ def query_of(request: HttpRequest, kind: type[Query]) -> Query:
         detail = f"{bare[1]}: found a bare +. In a URL, write + as %2B before an offset, and T before a time of day"
         raise problem("field", detail, field=bare[1])
     text = request.raw_path.partition("#")[0].partition("?")[2]
-    query: Query | None = _queries.get((kind, text))
+    query: Query | None = _parsed_queries.get((kind, text))
     if query is None:
         query = _parse_query(text, kind)
         if len(text) <= _QUERY_LENGTH_MAX:
-            if len(_queries) >= _QUERIES_MAX:
-                _queries.clear()
-            _queries[kind, text] = query
+            if len(_parsed_queries) >= _QUERIES_MAX:
+                _parsed_queries.clear()
+            _parsed_queries[kind, text] = query
     return query
 
 
@@ -146,7 +154,7 @@ def _parse_query(text: str, kind: type[Query]) -> Query:
         elif len(texts) > 1:
             raise problem("malformed", f"{name} is given {len(texts)} times, expected once", field=name)
         else:
-            values[name] = _typed(texts[0], types[name])
+            values[name] = _convert_parameter(texts[0], types[name])
     try:
         return msgspec.convert(values, kind)
     except msgspec.ValidationError as error:
@@ -161,7 +169,8 @@ def _types_of(kind: type[msgspec.Struct]) -> dict[str, type]:
     return {name: get_origin(field_type) or field_type for name, field_type in bare.items()}
 
 
-def _typed(text: str, kind: type) -> object:
+def _convert_parameter(text: str, kind: type) -> object:
+    """Convert a query parameter to an int or bool if `kind` asks for it. Invalid text is left for msgspec to refuse."""
     if kind is int and re.fullmatch("-?[0-9]{1,18}", text):
         return int(text)
     return {"true": True, "false": False}.get(text, text) if kind is bool else text
@@ -170,28 +179,28 @@ def _typed(text: str, kind: type) -> object:
 def length_of(request: HttpRequest, route: Route, bytes_max: int) -> int:
     """Check the content headers before the body is read, and return the largest size that the body can have."""
     headers = request.headers
-    if (given := headers.get(_CONTENT_TYPE, "")) != route.takes:
-        _check_media_type(given, route)
+    if (content_type := headers.get(_CONTENT_TYPE, "")) != route.takes:
+        _check_media_type(content_type, route)
     if headers.get(_CONTENT_ENCODING, "identity") != "identity":
         raise problem("media_type", "found a Content-Encoding, expected an uncompressed body")
     if (digits := headers.get(CONTENT_LENGTH)) is None:
         return bytes_max
-    # The parser admits any number of leading zeros, but `int` takes only 4,300 digits.
+    # The HTTP parser admits any number of leading zeros, but `int` takes only 4,300 digits.
     if (length := int(digits.lstrip("0") or "0")) > bytes_max:
         raise _too_large(bytes_max)
     return length
 
 
-def _check_media_type(given: str, route: Route) -> None:
-    media_type, _, parameters = given.lower().partition(";")
+def _check_media_type(header: str, route: Route) -> None:
+    media_type, _, parameters = header.lower().partition(";")
     if media_type.strip() != route.takes:
         # Requiring JSON or XML also prevents CSRF, because a foreign page cannot send those without a CORS preflight.
         detail = (
-            f"found Content-Type {given[:80]!r}, expected {route.takes}. With curl: -H 'Content-Type: {route.takes}'"
+            f"found Content-Type {header[:80]!r}, expected {route.takes}. With curl: -H 'Content-Type: {route.takes}'"
         )
         raise problem("media_type", detail)
     if route.decoder and "charset" in parameters and not re.search("utf-?8", parameters):
-        raise problem("media_type", f"found Content-Type {given[:80]!r}, expected UTF-8")
+        raise problem("media_type", f"found Content-Type {header[:80]!r}, expected UTF-8")
 
 
 async def read_body(request: HttpRequest, bytes_max: int, timeout_s: float) -> bytes:
@@ -211,6 +220,7 @@ async def read_body(request: HttpRequest, bytes_max: int, timeout_s: float) -> b
 
 
 async def _wait_body(request: HttpRequest, bytes_max: int) -> bytes:
+    """Collect a body as it arrives. This stops once it has more than `bytes_max`, which the caller must check."""
     if request.awaits_continue:
         request.connection.write(b"HTTP/1.1 100 Continue\r\n\r\n")
     data = bytearray()
@@ -241,6 +251,7 @@ def decode_body(data: bytes, decoder: msgspec.json.Decoder[Any]) -> Any:
     """Decode a JSON body, refusing duplicate keys. The decoder runs first, and rejects overly deep nesting."""
     try:
         body = decoder.decode(data)
+        # msgspec accepts duplicate keys, so the standard parser looks for them, unless a fast scan rules them out.
         if not native.IS_COMPILED or native.json_text.may_repeat_keys(data):
             _check_keys(data.decode())
     except msgspec.ValidationError as error:
@@ -251,16 +262,17 @@ def decode_body(data: bytes, decoder: msgspec.json.Decoder[Any]) -> Any:
 
 
 def _malformed(error: msgspec.ValidationError) -> ProblemError:
-    found = _PLACE.fullmatch(str(error))
-    assert found is not None
-    what = found["what"]
-    place = found["place"] or ""
-    if named := _NAMED.search(what):
+    """Convert msgspec's error to a problem that names the field, and explains our patterns in words."""
+    match = _VALIDATION_ERROR.fullmatch(str(error))
+    assert match is not None
+    complaint = match["what"]
+    place = match["place"] or ""
+    if named := _FIELD_IN_ERROR.search(complaint):
         place = f"{place}.{named[1]}".lstrip(".")
-    elif place.endswith(_AMOUNTS):
-        what = 'expected a string of minor units, such as "1234" for 12.34 EUR'
-    elif "!-~" in what:
-        what = f"expected 1 to {ID_LENGTH_MAX} printable ASCII characters without spaces"
+    elif place.endswith(_AMOUNT_FIELDS):
+        complaint = 'expected a string of minor units, such as "1234" for 12.34 EUR'
+    elif "!-~" in complaint:  # The message quotes the pattern of an id.
+        complaint = f"expected 1 to {ID_LENGTH_MAX} printable ASCII characters without spaces"
     place = place[:_SHOWN_LENGTH_MAX]
-    what = what[:_SHOWN_LENGTH_MAX].replace("\\Z", "$")
-    return problem("malformed", f"{place}: {what}" if place else what, field=place)
+    complaint = complaint[:_SHOWN_LENGTH_MAX].replace("\\Z", "$")
+    return problem("malformed", f"{place}: {complaint}" if place else complaint, field=place)

@@ -1,10 +1,11 @@
 """Turns the bytes of one connection into requests, without any I/O. httptools (llhttp) checks the syntax.
 
-These rules of RFC 9110 and 9112 are left to us:
+connection.py feeds the bytes in, and takes the requests out. A request's *head* is its request line and its headers,
+and its *target* is the URL in that line. httptools leaves these rules of RFC 9110 and 9112 to us:
 1. The target and each header have a limited length, and the headers a limited number.
-2. The version is 1.0 or 1.1. A request in 1.1 names its host. A header that describes the message stands only once.
+2. The version is 1.0 or 1.1. A request in 1.1 names its host. A header such as Content-Type may occur only once.
 3. The only transfer coding is `chunked`, and in HTTP/1.0 it ends the connection. Trailers are dropped.
-4. An offer of another protocol is ignored. Its body and what follows are still HTTP.
+4. A request to upgrade to another protocol is served as plain HTTP, and so is what follows it.
 5. The requests before an error stay valid, and nothing after it is read.
 """
 
@@ -24,7 +25,8 @@ _LINE_BYTES_MAX: Final = 8190
 _HEADERS_MAX: Final = 128
 # `feed` takes at most this many bytes, which limits the number of pipelined requests that are built in advance.
 PIECE_BYTES: Final = 8 * 1024
-# httptools collects a header until the next one begins. So many bytes without a callback prove that a line is too long.
+# httptools buffers a header, and reports it only when the next one begins. If this many bytes are fed without any
+# callback, a line must be too long.
 _UNREPORTED_BYTES_MAX: Final = 2 * (_LINE_BYTES_MAX + PIECE_BYTES)
 _SINGLE_HEADERS: Final = frozenset(
     b"content-length content-location content-range content-type etag host max-forwards server transfer-encoding "
@@ -75,9 +77,10 @@ class RequestReader(Generic[RequestT]):
     def __init__(self, make_request: Callable[[str, str, str, CIMultiDict[str], bool], RequestT]) -> None:
         self._make_request = make_request
         self.requests: Final[deque[RequestT]] = deque()
-        # The reply to bytes that are no acceptable HTTP, once such have arrived.
+        # The error with which to answer invalid HTTP, or None while all input was valid.
         self.error: ProblemError | None = None
         self._parser = self._new_parser()
+        # The bytes that were fed since the parser last reported a part of a request.
         self._unreported_bytes = 0
         # The parts of the head, or the trailers, that are being read.
         self._target = b""
@@ -86,14 +89,17 @@ class RequestReader(Generic[RequestT]):
         self._current: RequestT | None = None
 
     def feed(self, piece: bytes) -> None:
+        """Parse the next bytes of the connection. Invalid HTTP sets `error` instead of raising."""
         self._unreported_bytes += len(piece)
         while piece and self.error is None:
             try:
                 self._parser.feed_data(piece)
                 break
             except HttpParserUpgrade as upgrade:
+                # The exception's argument is the offset in `piece` at which the parser has stopped.
                 piece = self._decline_upgrade() + piece[upgrade.args[0] :]
             except HttpParserCallbackError as error:
+                # httptools wraps what a callback below has raised.
                 if not isinstance(error.__context__, ProblemError):
                     raise
                 self.error = error.__context__
@@ -101,6 +107,7 @@ class RequestReader(Generic[RequestT]):
                 self.error = _malformed()
         if self._unreported_bytes > _UNREPORTED_BYTES_MAX:
             self.error = _malformed()
+        # A request that the error has cut short is dropped, unless the connection has taken it already.
         if self.error is not None and self.requests and not self.requests[-1].is_complete:
             self.requests.pop()
 
@@ -111,13 +118,17 @@ class RequestReader(Generic[RequestT]):
 
     def _new_parser(self) -> HttpRequestParser:
         parser = HttpRequestParser(self)
-        # The connection ends by `keep_alive`. llhttp would also obey `Connection: close` in a trailer, and then fail
-        # the next request, which behind a proxy is another caller's.
+        # Only our own `keep_alive` decides when the connection ends. Without this leniency, llhttp would also obey
+        # `Connection: close` in a trailer, and fail the next request, which behind a proxy is another caller's.
         parser.set_dangerous_leniencies(lenient_keep_alive=True)
         return parser
 
     def _decline_upgrade(self) -> bytes:
-        """httptools ends an offer of another protocol at its head. Return a head that makes it read the body."""
+        """Start a new parser after an upgrade request, and return a made-up head to feed it first.
+
+        httptools stops at the end of such a request's head. The made-up head has the same framing, so the new parser
+        reads what follows as the body of the current request.
+        """
         assert self._current is not None
         headers = self._current.headers
         self._parser = self._new_parser()
@@ -173,6 +184,7 @@ class RequestReader(Generic[RequestT]):
 
     def on_message_complete(self) -> None:
         assert self._current is not None
+        # An upgrade request is reported as complete before its body, which `_decline_upgrade` has yet to bring in.
         if not self._parser.should_upgrade():
             self._current.is_complete = True
             self._current = None

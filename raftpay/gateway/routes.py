@@ -36,13 +36,14 @@ WAIT: Final = "Raftpay-Wait"
 REPEAT: Final = "Raftpay-Repeat"
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 REPLAYED: Final = "Idempotent-Replayed"
+# How long a caller may take to read one piece of a streamed reply.
 _WRITE_S_MAX: Final = 60.0
 
 Handler = Callable[..., Awaitable[object]]
 
 
 def header_names(*names: str) -> tuple[str, ...]:
-    """Return the names in the form that is looked up without being put in lower case first."""
+    """Return the header names as `istr`, which a header lookup need not convert to lower case first."""
     return tuple(map(istr, names))
 
 
@@ -78,7 +79,8 @@ class ApiCall(msgspec.Struct):
     # The status and extra headers of the reply, which the handler may change.
     status: int = 200
     headers: dict[str, str] = {}
-    # Set while this call counts among the active tokens.
+    # Only a limited number of tokens may use the nodes at once. While this call holds such a place, this is the
+    # ActiveTokens to which it must be given back.
     place: ActiveTokens | None = None
 
     def leave_place(self) -> None:
@@ -93,8 +95,11 @@ class ApiCall(msgspec.Struct):
         return self.request.stream
 
     def begin(self, media_type: str, length: int | None = None) -> None:
-        """Send the headers of a long or streamed reply. Raises HeadAnswered for a HEAD request."""
-        self.leave_place()  # From now on the reader sets the pace.
+        """Send the headers of a long or streamed reply. Raises HeadAnswered for a HEAD request.
+
+        `length` is the size of the body, or None if it is not known in advance.
+        """
+        self.leave_place()  # A caller who reads slowly must not keep other tokens waiting.
         # Without X-Accel-Buffering, nginx would buffer a streamed reply.
         buffering = {"X-Accel-Buffering": "no"} if length is None else {}
         headers = {"Content-Type": media_type, **buffering, **self.headers, **SERVER}
@@ -109,6 +114,7 @@ class ApiCall(msgspec.Struct):
 
     async def write(self, piece: bytes) -> None:
         """Write a piece of a streamed reply. Raises ConnectionError if the caller has gone or has stopped reading."""
+        # A token with too many unread replies gets no time: its connection is aborted if the write has to wait.
         patience_s = _WRITE_S_MAX if self.has_room else 0
         self.unread.add(self.token, len(piece))
         try:
@@ -141,7 +147,9 @@ class Route:
     is_quick: bool = False
     # Whether a request may stay open without any work, and so does not count against the capacity.
     waits_for_events: bool = False
+    # Whether the route answers 201 for a new record, and 200 for one that an earlier request has created.
     creates: bool = False
+    # Whether the OpenAPI document lists the route.
     is_described: bool = True
     # A write needs one of these roles. The nodes enforce that; the gateway checks too, to avoid reading the body.
     roles: tuple[str, ...] = ("payer",)
@@ -149,7 +157,8 @@ class Route:
     other_replies: dict[int, str] = field(default_factory=dict)
     # The type annotations of the handler, by parameter name.
     types: dict[str, Any] = field(default_factory=dict)
-    # `route` works out the remaining fields once, because every request needs them.
+    # `route` works out the remaining fields once, because every request needs them. `decoder` is None if the route has
+    # no body, or takes it as plain bytes.
     decoder: msgspec.json.Decoder[Any] | None = None
     has_body: bool = False
     has_key_or_query: bool = False
@@ -208,6 +217,8 @@ def path_of(target: str, prefix: str) -> str:
 
 
 class RouteTable:
+    """Finds the routes for a URL path. A GET route also serves HEAD."""
+
     def __init__(self, routes: Iterable[Route]) -> None:
         self._routes: dict[str, dict[str, Route]] = {}
         for route in routes:
@@ -224,8 +235,10 @@ class RouteTable:
         return methods, id_
 
     def _try_find(self, path: str) -> tuple[dict[str, Route] | None, str]:
+        """Return the routes by method, or None for an unknown path, and the decoded id, or "" if the path has none."""
         if path in self._routes and "{" not in path:
             return self._routes[path], ""
+        # "/v1/accounts/ann" splits into "", "v1", "accounts" and "ann", so the id has the index 3.
         segments = path.split("/")
         if len(segments) <= 3 or not (id_ := segments[3]):
             return None, ""

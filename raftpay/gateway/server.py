@@ -1,4 +1,8 @@
-"""The sockets and processes of a gateway. Each worker accepts connections from one shared listening socket."""
+"""The sockets and processes of a gateway. Each worker accepts connections from one shared listening socket.
+
+`raftpay serve` calls `listen` and then `serve`, which forks the workers and replaces any that die. A single worker runs
+in the process itself. Each worker runs `serving` on its event loop, and so does the gateway of a local cluster.
+"""
 
 import asyncio
 import contextlib
@@ -37,11 +41,14 @@ _HANDSHAKE_S_MAX: Final = 5.0
 # At shutdown, how long to wait for requests that are already on their way on open connections.
 _LAST_CALL_S: Final = 0.2
 _RESTART_PAUSE_S: Final = 1.0
-_STOPS: Final = (signal.SIGINT, signal.SIGTERM)
+_STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 
 def nodes_ca_of(certificate: Path | None) -> Path | None:
-    """Return the nodes' CA file in the certificate's folder. A gateway needs no other file. Raises ConfigError."""
+    """Return the nodes' CA file in the certificate's folder, or None for a cluster without TLS.
+
+    A gateway needs no other file to reach the nodes. Raises ConfigError if the file is unusable.
+    """
     if certificate is None:
         return None
     nodes_ca = certificate.with_name(NODES_CA)
@@ -71,12 +78,15 @@ def url_of(listener: socket.socket, *, has_https: bool) -> str:
 
 
 class _Refusal(asyncio.Protocol):
+    """Closes a new connection at once."""
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport.close()
 
 
-def _secured(connect: Callable[[], asyncio.Protocol], context: TlsContext) -> TlsTransport:
+def _begin_tls(connect: Callable[[], asyncio.Protocol], context: TlsContext) -> TlsTransport:
     """Begin TLS on a new connection. The event loop's own TLS would take more time for each request."""
+    # The timer aborts a slow handshake. The callback cancels the timer when the handshake ends.
     transport = TlsTransport(connect, context, lambda *_: timer.cancel())
     timer: asyncio.TimerHandle = asyncio.get_running_loop().call_later(_HANDSHAKE_S_MAX, transport.abort)
     return transport
@@ -90,7 +100,8 @@ async def serving(gateway: Gateway, listener: socket.socket, *, grace_s: float) 
     connections_max = min(limits.connections_max, raise_file_limit() // 2)
     loop = asyncio.get_running_loop()
     tasks: dict[HttpConnection, asyncio.Task[None]] = {}
-    # A TLS handshake can outlast the shutdown. Its requests would find the gateway's clients closed.
+    # True once the shutdown refuses new connections. A TLS handshake can outlast the shutdown, and its requests would
+    # find the gateway's clients closed.
     has_ended = False
 
     def connect() -> asyncio.Protocol:
@@ -102,20 +113,22 @@ async def serving(gateway: Gateway, listener: socket.socket, *, grace_s: float) 
         )
 
     certificate = gateway.certificate
-    accept = connect if certificate is None else partial(_secured, connect, certificate.context)
+    accept = connect if certificate is None else partial(_begin_tls, connect, certificate.context)
     acceptor = Acceptor(listener, accept, gateway.capacity.connection_pause_s, has_tls=certificate is not None)
-    watching = None if certificate is None else loop.create_task(certificate.watch.run(certificate.try_reload))
+    certificate_watch = None if certificate is None else loop.create_task(certificate.watch.run(certificate.try_reload))
     try:
         yield
     finally:
-        if watching is not None:
-            watching.cancel()
+        if certificate_watch is not None:
+            certificate_watch.cancel()
         await acceptor.close()
         gateway.end_streams()
+        # Keep serving the open connections: up to `grace_s` while requests are in progress, or else only briefly.
         began_s = loop.time()
         while tasks and loop.time() - began_s < (grace_s if gateway.is_busy else _LAST_CALL_S):  # noqa: ASYNC110 - is_busy has no event
             await asyncio.sleep(0.01)
         has_ended = True
+        # Give the replies that are still being written a last moment.
         if answering := [task for connection, task in tasks.items() if not connection.is_idle]:
             await asyncio.wait(answering, timeout=2 * _LAST_CALL_S)
         await cancel_and_wait(*tasks.values())
@@ -140,19 +153,21 @@ def serve(
     # Each worker throttles failed logins on its own. Lengthen the pause, so that their total rate stays the same.
     options = replace(options, limits=replace(limits, failed_login_pause_s=limits.failed_login_pause_s * workers))
     if workers == 1:
-        _work(Gateway(options, counts=counts, certificate=certificate), listener, None, logs_json=logs_json)
+        _run_worker(Gateway(options, counts=counts, certificate=certificate), listener, None, logs_json=logs_json)
         return
-    # The workers stop when this pipe is closed, which also happens if this process is killed.
-    lifeline, held = os.pipe()
+    # The workers watch the read end of this pipe, and stop when its write end is closed. That also happens if this
+    # process is killed.
+    lifeline, lifeline_write_end = os.pipe()
     # This process forks, so it must not have the thread of a BackgroundHandler. Each worker installs its own.
     log_through(own_handler := logging.StreamHandler(), is_json=logs_json)
 
     def work(number: int) -> None:
+        # This runs in the forked child, which first drops what belongs to the parent.
         running.clear()
         logging.getLogger("raftpay").removeHandler(own_handler)
-        os.close(held)
+        os.close(lifeline_write_end)
         counts.worker = number
-        _work(Gateway(options, counts=counts, certificate=certificate), listener, lifeline, logs_json=logs_json)
+        _run_worker(Gateway(options, counts=counts, certificate=certificate), listener, lifeline, logs_json=logs_json)
 
     def hang_up(*_: object) -> None:
         if certificate is not None:
@@ -161,8 +176,10 @@ def serve(
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGHUP)
 
+    # The worker processes, each with its number.
     running: dict[BaseProcess, int] = {}
     signal.signal(signal.SIGHUP, hang_up)
+    # SIGTERM now raises KeyboardInterrupt, as SIGINT does.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         _keep_running(running, work, workers, certificate)
@@ -170,7 +187,7 @@ def serve(
         listener.close()
     finally:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
-        os.close(held)
+        os.close(lifeline_write_end)
         for worker in running:
             worker.join()
 
@@ -178,6 +195,7 @@ def serve(
 def _keep_running(
     running: dict[BaseProcess, int], work: Callable[[int], None], count: int, certificate: HttpsCertificate | None
 ) -> None:
+    """Start `count` workers, and replace each that dies. Meanwhile watch the certificate. This never returns."""
     while True:
         for number in set(range(count)) - set(running.values()):
             worker = multiprocessing.get_context("fork").Process(target=work, args=(number,))
@@ -199,12 +217,14 @@ def _reload(certificate: HttpsCertificate | None) -> None:
         certificate.try_reload()
 
 
-def _work(gateway: Gateway, listener: socket.socket, lifeline: int | None, *, logs_json: bool) -> None:
+def _run_worker(gateway: Gateway, listener: socket.socket, lifeline: int | None, *, logs_json: bool) -> None:
+    """Serve until a stop signal comes or the pipe `lifeline` is closed. That is None if there is no parent to watch."""
+
     async def work() -> None:
         loop = asyncio.get_running_loop()
         stop = asyncio.Event()
-        for number in _STOPS:
-            loop.add_signal_handler(number, stop.set)
+        for stop_signal in _STOP_SIGNALS:
+            loop.add_signal_handler(stop_signal, stop.set)
         loop.add_signal_handler(signal.SIGHUP, _reload, gateway.certificate)
         if lifeline is not None:
             loop.add_reader(lifeline, stop.set)
@@ -213,7 +233,7 @@ def _work(gateway: Gateway, listener: socket.socket, lifeline: int | None, *, lo
             if lifeline is not None:
                 loop.remove_reader(lifeline)
 
-    handler = BackgroundHandler(2)
+    handler = BackgroundHandler(2)  # It writes to stderr.
     log_through(handler, is_json=logs_json)
     # Collect garbage rarely. By default the collector would scan all requests in progress after every few requests.
     gc.freeze()

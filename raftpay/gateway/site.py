@@ -16,6 +16,7 @@ _TYPES: Final = {
     ".js": "text/javascript; charset=utf-8",
     ".svg": "image/svg+xml",
 }
+# The URL paths of the HTML pages. Any other file is served under its own name.
 _PAGES: Final = {"index.html": "/", "docs.html": "/docs"}
 # This Content-Security-Policy blocks inline and foreign scripts, as a defence against XSS. It also forbids framing,
 # which prevents clickjacking.
@@ -23,8 +24,14 @@ _POLICY: Final = "default-src 'self'; base-uri 'none'; form-action 'none'; frame
 
 
 class StaticSite:
+    """Answers the paths outside /v1, except /metrics, from memory.
+
+    `more_paths` are the paths of the extra routes that `raftpay up` adds, and `prefix` is the --path-prefix option.
+    """
+
     def __init__(self, *, has_tokens: bool, more_paths: list[str], prefix: str) -> None:
         self._prefix = prefix
+        # The media type and content of each URL path.
         self._files = {
             _PAGES.get(file.name, f"/{file.name}"): (_TYPES[suffix], file.read_bytes())
             for file in (resources.files(__package__) / "pages").iterdir()
@@ -36,9 +43,11 @@ class StaticSite:
         self._files["/healthz"] = "text/plain", b"ok\n"
 
     def reply(self, method: str, path: str) -> HttpReply:
+        """Answer a request. `path` has no prefix, so it is "" if the URL ends with the prefix. Raises ProblemError."""
         if not path:
             # Redirect to the prefix with a trailing slash, because the pages link to each other by relative paths.
             return HttpReply(308, {"Location": f"{self._prefix}/", **SERVER})
+        # OPTIONS is also answered for the server as a whole ("*"), and for /metrics, whose GET gateway.py serves.
         if path not in self._files and (method, path) not in (("OPTIONS", "*"), ("OPTIONS", "/metrics")):
             raise problem("not_found", f"there is no page {path[:200]!r}. The API is under /v1: see /docs")
         if method not in ("GET", "HEAD"):

@@ -146,7 +146,7 @@ def test_a_busy_worker_refuses_only_for_a_while_after_many_late_replies(crowded)
     while not worker.are_replies_late:
         worker.end("hog", is_late=True)
     assert not worker.try_begin("hog")
-    loop.run(capacity._MEMORY_S, 0.125)
+    loop.run(capacity._LATENESS_MEMORY_S, 0.125)
     loop.run(10, 0.125, serve_pool)
 
 

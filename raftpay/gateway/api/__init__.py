@@ -30,4 +30,5 @@ _MODULES: Final = (
     iso20022,
     cluster,
 )
+# The decorator `route` turns each handler into a Route, so the routes are found among the modules' globals.
 ROUTES: Final = tuple(route for module in _MODULES for route in vars(module).values() if isinstance(route, Route))

@@ -1,4 +1,9 @@
-"""The HTTP routes that open, change, list and read accounts."""
+"""The HTTP routes that open, change, list and read accounts.
+
+A handler's signature declares its query, body and reply, and its docstring goes into the OpenAPI document (routes.py).
+`call.id` is the account's id in the path. A write usually gets the stored record back from the node (`returned`), and
+otherwise looks it up (`read_back`).
+"""
 
 from typing import Annotated, Literal
 
@@ -112,11 +117,12 @@ async def change_account(call: ApiCall, body: AccountChange) -> AccountView:
     try:
         outcome, returned = await call.client.change_account(change)
     except OutcomeUnknown as error:
+        # A change has no id by which the ledger could recognise a retry, so a blind retry could undo a later change.
         unknown = problem_of(error)
         unknown.problem.retry = "look_first"
         raise unknown from error
     if outcome.result.wire_name == "account_not_found":
-        require_record([None], "account", call.id)
+        require_record([None], "account", call.id)  # This raises the usual 404.
     if not outcome.is_ok:
         raise ProblemError(refusal(outcome.result))
     return AccountView.of(*returned or await read_back(call, call.client.lookup_accounts, call.id))
@@ -130,7 +136,7 @@ async def list_accounts(call: ApiCall, query: AccountSearch) -> PageOf[AccountVi
     """
     if query.id:
         query.check_only_ids()
-        records = [one for one in await call.client.lookup_accounts(query.id) if one]
+        records = [record for record in await call.client.lookup_accounts(query.id) if record]
         return PageOf(await views_of(call.client, AccountView.of, records), None)
     page = await call.client.list_accounts(
         AccountsQuery(
@@ -154,6 +160,7 @@ async def get_balance(call: ApiCall, query: BalanceParams) -> BalanceView:
     """
     time = as_of(*await in_zone(call, query.zone, query.at)) if query.at else TIME_MAX
     balances, currency = await call.client.balance_with_currency(call.id, time)
+    # The currency is missing if there are no balances, or if the node runs an older release.
     if not currency:
         currency = require_record(await call.client.lookup_accounts([call.id]), "account", call.id).currency
     if balances is None:

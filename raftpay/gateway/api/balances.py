@@ -1,4 +1,9 @@
-"""The HTTP routes that sum balances by account prefix, and that read and close accounting periods."""
+"""The HTTP routes that sum balances by account prefix, and that read and close accounting periods.
+
+A sum can be read at a past booking time, or by *value date*, the day on which a transfer counts. Closing a period
+forbids new transfers with a value date in it, so sums by value date within it are *final*. A *position* names a state
+of the ledger, so that several requests can read the same state.
+"""
 
 from collections.abc import AsyncGenerator
 from datetime import date
@@ -35,9 +40,14 @@ class SumsParams(ApiInput, frozen=True):
     position: Annotated[str, Meta(description="Of an earlier answer, to read the same state of the ledger.")] = ""
 
     async def query(self, call: ApiCall, limit: int | None, cursor: str = "") -> tuple[BalancesQuery, Finality]:
+        """Return the ledger query for these parameters, and whether its figures are final.
+
+        With no `limit` it asks for all groups.
+        """
         ledger_query = BalancesQuery(self.prefix, self.depth, position=self.position, limit=limit, cursor=cursor)
         if not self.at:
             return ledger_query, Finality()
+        # A value date has no time zone.
         (at,) = [self.at] if self.by == "value" else await in_zone(call, self.zone, self.at)
         ledger_query = sums_as_of(ledger_query, at, by_value=self.by == "value")
         return ledger_query, sums_finality(await call.client.period(), ledger_query)
@@ -107,6 +117,8 @@ async def get_balances(call: ApiCall, query: PagedSumsParams) -> BalancesPage:
     sheet = await call.client.balances(ledger_query)
     units = await units_for(call.client, [line.currency for line in sheet.items])
     items = [_view(line, decimals_of(line.currency, units)) for line in sheet.items]
+    # Only the first page reports `is_final`. A period that is closed while the caller pages must not make figures that
+    # were read earlier look final.
     is_final, notice = (None, "") if query.cursor else finality
     return BalancesPage(items, sheet.cursor or None, sheet.position, timestamp_of(sheet.time), is_final, notice)
 
@@ -119,15 +131,16 @@ async def get_balances_csv(call: ApiCall, query: SumsParams) -> ReplyStream:
     """
 
     async def pieces(ledger_query: BalancesQuery) -> AsyncGenerator[bytes]:
-        head = encode_csv([GROUP_COLUMNS])
+        # The header row goes out with the first page, so that an error in that page still gets an error reply.
+        header_row = encode_csv([GROUP_COLUMNS])
         async for lines in call.client.iter_balance_pages(ledger_query):
             units = await units_for(call.client, [line.currency for line in lines])
-            yield head + encode_csv(group_cells(line, decimals_of(line.currency, units)) for line in lines)
-            head = b""
+            yield header_row + encode_csv(group_cells(line, decimals_of(line.currency, units)) for line in lines)
+            header_row = b""
 
-    first, finality = await query.query(call, None)
+    first_query, finality = await query.query(call, None)
     mark_finality(call, finality)
-    return await download(call, CSV, pieces(first))
+    return await download(call, CSV, pieces(first_query))
 
 
 @route("GET", "/v1/clock")
@@ -162,11 +175,13 @@ async def set_day_offset(call: ApiCall, body: DayOffset) -> DayOffset:
     try:
         await call.client.set_day_offset(body.offset_minutes)
     except OutcomeUnknown as error:
+        # This change has no id by which the ledger could recognise a retry, so a blind retry could undo a later one.
         unknown = problem_of(error)
         unknown.problem.retry = "look_first"
         raise unknown from error
     except Rejected as error:
         if error.field != "minutes":
             raise
+        # The client's message begins with its own name for the field, "minutes". Turn that into "offset_minutes".
         raise problem("field", f"offset_{error.args[0]}", field="offset_minutes") from error
     return body

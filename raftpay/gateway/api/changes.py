@@ -1,4 +1,9 @@
-"""The HTTP routes that read the ledger's change stream, by long polling or as server-sent events."""
+"""The HTTP routes that read the ledger's change stream, by long polling or as server-sent events.
+
+The stream lists the ledger's events in order. A *cursor* is a position in it, and a reader asks for the events `after`
+its last cursor. A long poll asks the nodes itself, while the streams of one token share a subscription (feeds.py).
+`call.feeds.is_ended` means that the gateway is shutting down.
+"""
 
 import asyncio
 import contextlib
@@ -65,23 +70,29 @@ async def list_changes(call: ApiCall, query: ChangesParams) -> Changes:
     """
     wait_s = min(query.wait, call.limits.wait_s_max)
     ends_s = asyncio.get_running_loop().time() + wait_s
-    found = await _poll(call, query, query.after, ends_s - max(0.0, wait_s - _POLL_SILENCE_S_MAX))
-    if found.items or wait_s <= _POLL_SILENCE_S_MAX or call.feeds.is_ended:
-        return found
+    # First wait for at most _POLL_SILENCE_S_MAX, during which an error can still set the status.
+    changes = await _poll(call, query, query.after, ends_s - max(0.0, wait_s - _POLL_SILENCE_S_MAX))
+    if changes.items or wait_s <= _POLL_SILENCE_S_MAX or call.feeds.is_ended:
+        return changes
     with contextlib.suppress(ConnectionError):
         # Send a space, which JSON allows before a document, so that proxies do not time out.
         call.begin(JSON)
         await call.write(b" ")
         try:
-            found = await _poll(call, query, found.next, ends_s)
+            changes = await _poll(call, query, changes.next, ends_s)
         except ClientError:
             # The status is already sent, so return the empty page. The client's next poll will get the error.
-            found.is_end = False
-        await call.write(json_line(found))
+            changes.is_end = False
+        await call.write(json_line(changes))
+    # The gateway recognises a streamed reply. The declared type is the one that the OpenAPI document shows.
     return cast(Changes, call.stream)
 
 
 async def _poll(call: ApiCall, query: ChangesParams, after: str, ends_s: float) -> Changes:
+    """Return the events after the cursor, waiting for some until the loop time `ends_s`.
+
+    The wait ends early if the caller leaves or the gateway stops.
+    """
     clock = asyncio.get_running_loop().time
     while True:
         wait_s = max(0.0, min(ends_s - clock(), HEARTBEAT_S))
@@ -113,29 +124,30 @@ async def stream_changes(call: ApiCall, query: StreamParams) -> ReplyStream:
         first = await anext(pages, EncodedPage((), (), after, is_end=True))
         with contextlib.suppress(ConnectionError):
             call.begin(_EVENT_STREAM)
-            await _send(call, first, pages, internal=query.internal)
+            await _write_stream(call, first, pages, internal=query.internal)
     return call.stream
 
 
-def try_outage_event(request: HttpRequest, path: str, found: Problem) -> HttpReply | None:
+def try_outage_event(request: HttpRequest, path: str, problem: Problem) -> HttpReply | None:
     """Return a 200 reply that reports an outage as a server-sent event, or None if that does not apply.
 
     A browser's EventSource gives up permanently on any other status, but reconnects after a stream that ends.
     """
     is_stream = (request.method, path) == ("GET", _STREAM_PATH) and _EVENT_STREAM in request.headers.get("Accept", "")
-    if not is_stream or found.status < 500 or found.retry != "same_id":
+    if not is_stream or problem.status < 500 or problem.retry != "same_id":
         return None
     # Send the reader's last event id back. Otherwise a browser would forget it, as the HTML standard requires.
-    last = request.headers.get("Last-Event-ID", "")
-    kept = b"id: %b\n" % last.encode() if re.fullmatch("[!-~]+", last) else b""
-    return HttpReply(200, {"Content-Type": _EVENT_STREAM, **SERVER}, kept + _problem_frame(found))
+    last_id = request.headers.get("Last-Event-ID", "")
+    id_line = b"id: %b\n" % last_id.encode() if re.fullmatch("[!-~]+", last_id) else b""
+    return HttpReply(200, {"Content-Type": _EVENT_STREAM, **SERVER}, id_line + _problem_frame(problem))
 
 
-def _problem_frame(found: Problem) -> bytes:
-    return b"event: problem\ndata: %b\n\n" % msgspec.json.encode(found)
+def _problem_frame(problem: Problem) -> bytes:
+    return b"event: problem\ndata: %b\n\n" % msgspec.json.encode(problem)
 
 
 async def _frames(call: ApiCall, events: EncodedPage, *, internal: bool) -> bytes:
+    """Encode a page as server-sent events. Unless `internal` is set, raftpay's own events are left out."""
     changes = events.changes
     bodies = events.bodies
     if not internal and len(changes := without_internal(changes)) < len(bodies):
@@ -144,7 +156,13 @@ async def _frames(call: ApiCall, events: EncodedPage, *, internal: bool) -> byte
     return b"".join([b"id: %b\ndata: %b\n\n" % (change.cursor.encode(), body) for change, body in pairs])
 
 
-async def _send(call: ApiCall, first: EncodedPage, pages: AsyncIterator[EncodedPage], *, internal: bool) -> None:
+async def _write_stream(
+    call: ApiCall, first: EncodedPage, pages: AsyncIterator[EncodedPage], *, internal: bool
+) -> None:
+    """Write `first` and then all `pages` to the event stream.
+
+    An error of the cluster ends it with a `problem` event.
+    """
     clock = asyncio.get_running_loop().time
     try:
         # End with an `id:` line that has no data, so that the reader learns its cursor even if no event comes.

@@ -1,4 +1,8 @@
-"""The HTTP routes about the cluster as a whole: its nodes, their activity, health findings, and the trial balance."""
+"""The HTTP routes about the cluster as a whole: its nodes, their activity, health findings, and the trial balance.
+
+All but the trial balance come from a health check like that of `raftpay doctor`, which polls every node. Callers with
+the same token share one check (doctor_cache.py). The structs are the JSON replies.
+"""
 
 from typing import Annotated
 
@@ -98,6 +102,7 @@ class TrialBalanceView(Struct):
 
 
 def _node_view(node: ObservedNode, commit_index: int) -> NodeView:
+    """Describe one node. Its lag is measured against `commit_index`, that of the most up-to-date node."""
     status = node.status
     if status is None:
         return NodeView(node.name, node.address, node.zone, node.is_voter, "unreachable", is_spare=node.is_spare)
@@ -137,16 +142,18 @@ async def get_cluster(call: ApiCall) -> ClusterView:
     newest = max(statuses, key=lambda status: (status.term, status.commit_index))
     leader = next((status for status in statuses if status.name == diagnosis.leader), None)
     is_leader_ready = leader is not None and takes_payments(leader) and _is_admitted(leader.epoch, call)
-    shipper = best_shipper(leader or newest, statuses)
+    # This is a ShipperReport, whose field 1 says how far the backup lags. It is None without a backup.
+    backup_report = best_shipper(leader or newest, statuses)
     return ClusterView(
         id=newest.cluster_id,
         leader=diagnosis.leader,
+        # A leader cannot commit while its majority depends on voters that are still catching up.
         takes_payments=is_leader_ready and not awaited_voters(statuses),
         lineage=str(newest.epoch.lineage),
         accounts=newest.accounts,
         transfers=newest.transfers,
         holds=newest.pendings,
-        backup_age_s=shipper[1].behind_s if shipper else None,
+        backup_age_s=backup_report[1].behind_s if backup_report else None,
         time=time,
         nodes=[_node_view(node, newest.commit_index) for node in nodes],
         relays=newest.relays,
@@ -172,6 +179,7 @@ async def get_activity(call: ApiCall, query: ActivityParams) -> Activity:
     items = []
     for node in nodes:
         for sample in node.between(now_s - query.seconds, now_s):
+            # A node may have answered writes in a second at whose end it no longer led.
             if sample.is_leader or sample.events:
                 time_s = node.time_of(sample)
                 items.append(

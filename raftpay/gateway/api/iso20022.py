@@ -1,4 +1,8 @@
-"""The HTTP route that pays an ISO 20022 message, in the same way as `raftpay pay`."""
+"""The HTTP route that pays an ISO 20022 message, in the same way as `raftpay pay`.
+
+The request is an XML message with payments, and the reply is an XML status report. payment_files/iso20022 does the
+work.
+"""
 
 from typing import Final
 
@@ -22,7 +26,8 @@ async def post_message(call: ApiCall, body: bytes) -> bytes:
     `raftpay pay`.
     """
     if call.is_repeat:
-        # A resend would leave refused ids usable, but a message's status report is final only if they are used up.
+        # A repeat (a write that is sent again after a data loss) does not spend the ids that are refused. But a
+        # message's status report is final only if they are spent.
         raise problem("malformed", f"{REPEAT} does not apply to messages: send it again without", field=REPEAT)
     answer = await pay_message(body, call.client)
     call.status = _STATUSES[answer.state]

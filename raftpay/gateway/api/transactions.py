@@ -1,4 +1,9 @@
-"""The HTTP routes for transactions, which make several transfers atomically under one id."""
+"""The HTTP routes for transactions, which make several transfers atomically under one id.
+
+A transaction's transfers are its *legs*. To *post* a hold is to capture it, and to *void* it is to release it. A
+reversal, post, void or closure is a new transaction. Its id is `key`, from the Idempotency-Key header, while `call.id`
+is the id in the path.
+"""
 
 from typing import Annotated, Literal
 
@@ -40,6 +45,7 @@ class NewTransaction(ApiInput, frozen=True):
     value_date: ValueDate | UnsetType = UNSET
 
 
+# The body of a request to reverse or to void a transaction.
 class Reversal(ApiInput, frozen=True):
     metadata: Metadata = {}
 
@@ -49,30 +55,34 @@ class Capture(Reversal, frozen=True):
     value_date: ValueDate | UnsetType = UNSET
 
 
+# The body of a request to close an account.
 class Closure(ApiInput, frozen=True):
     credit_account: Annotated[Id, Meta(description="It gets the balance.")]
     metadata: Metadata = {}
 
 
-def _bound(text: str | UnsetType) -> int | None:
+def _parse_bound(text: str | UnsetType) -> int | None:
+    """Convert a condition's bound to a number, or None if it is not given. Clamp it to the lowest 64-bit integer."""
     return None if text is UNSET else max(int(text), -AMOUNT_MAX - 1)
 
 
-async def _make(call: ApiCall, transaction: Transaction) -> TransactionView:
-    return await _reply(call, transaction, await call.client.create_transaction(transaction))
+async def _create(call: ApiCall, transaction: Transaction) -> TransactionView:
+    return await _view_of_outcome(call, transaction, await call.client.create_transaction(transaction))
 
 
-async def _reply(call: ApiCall, sent: Transaction, outcome: TransactionOutcome) -> TransactionView:
+async def _view_of_outcome(call: ApiCall, sent: Transaction, outcome: TransactionOutcome) -> TransactionView:
+    """Return the transaction as it was stored. A refusal raises ProblemError, which names the leg or condition."""
     try:
         check_outcome(call, outcome, is_transaction=True)
     except ProblemError as error:
-        places = {"legs": outcome.leg, "conditions": outcome.condition}
-        error.problem.field = next((f"{name}[{at}]" for name, at in places.items() if at is not None), "")
+        refused_at = {"legs": outcome.leg, "conditions": outcome.condition}
+        error.problem.field = next((f"{name}[{index}]" for name, index in refused_at.items() if index is not None), "")
         raise
     returned = returned_transaction(sent, outcome)
     view = TransactionView.of(*returned or await read_back(call, call.client.lookup_transactions, sent.id))
     for leg in view.legs:
-        # A retry gets the same reply as the first request, even after a refund.
+        # A retry gets the same reply as the first request, even after a refund. So report no refunds, and leave the
+        # field out where it is UNSET, which is false.
         leg.refunded = leg.refunded and "0"
     return view
 
@@ -86,10 +96,15 @@ async def put_transaction(call: ApiCall, body: NewTransaction) -> TransactionVie
     """
     legs = [transfer_of(leg.fields()) for leg in body.legs]
     conditions = [
-        Condition(one.account_id, _bound(one.balance_min), _bound(one.balance_max), one.with_holds)
-        for one in body.conditions
+        Condition(
+            condition.account_id,
+            _parse_bound(condition.balance_min),
+            _parse_bound(condition.balance_max),
+            condition.with_holds,
+        )
+        for condition in body.conditions
     ]
-    return await _make(call, transaction_of(body.fields(id=call.id, legs=legs, conditions=conditions)))
+    return await _create(call, transaction_of(body.fields(id=call.id, legs=legs, conditions=conditions)))
 
 
 @route("GET", "/v1/transactions/{id}")
@@ -105,7 +120,7 @@ async def get_transaction(call: ApiCall) -> TransactionView:
 @route("POST", "/v1/transactions/{id}/reverse", creates=True)
 async def reverse_transaction(call: ApiCall, key: str, body: Reversal) -> TransactionView:
     """Undo a transaction as a whole."""
-    return await _make(call, Transaction(key, metadata=body.metadata or None, reverses=call.id))
+    return await _create(call, Transaction(key, metadata=body.metadata or None, reverses=call.id))
 
 
 @route("POST", "/v1/transactions/{id}/post", creates=True)
@@ -120,7 +135,7 @@ async def post_transaction(call: ApiCall, key: str, body: Capture) -> Transactio
     day = body.value_date or None
     forced = "forced" in body.flags
     outcome = await call.client.post_transaction(key, call.id, body.metadata or None, value_date=day, forced=forced)
-    return await _reply(call, Transaction(key), outcome)
+    return await _view_of_outcome(call, Transaction(key), outcome)
 
 
 @route("POST", "/v1/transactions/{id}/void", creates=True)
@@ -129,7 +144,9 @@ async def void_transaction(call: ApiCall, key: str, body: Reversal) -> Transacti
 
     Amounts that the transaction has already paid or captured stay paid.
     """
-    return await _reply(call, Transaction(key), await call.client.void_transaction(key, call.id, body.metadata or None))
+    return await _view_of_outcome(
+        call, Transaction(key), await call.client.void_transaction(key, call.id, body.metadata or None)
+    )
 
 
 @route("POST", "/v1/accounts/{id}/close", creates=True)
@@ -141,4 +158,4 @@ async def close_account(call: ApiCall, key: str, body: Closure) -> TransactionVi
     beyond its limit. The first leg of the reply is the payout.
     """
     legs = closing_legs(key, account_id=call.id, credit_account=body.credit_account)
-    return await _make(call, transaction_of(body.fields(id=key, legs=legs)))
+    return await _create(call, transaction_of(body.fields(id=key, legs=legs)))

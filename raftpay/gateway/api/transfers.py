@@ -1,4 +1,10 @@
-"""The HTTP routes for transfers and holds. Posts, voids and reversals are transfers too, with their own ids."""
+"""The HTTP routes for transfers and holds. Posts, voids and reversals are transfers too, with their own ids.
+
+To *post* a hold is to capture it, and to *void* it is to release it. A PUT takes the new record's id from the path
+(`call.id`). A POST takes it from the Idempotency-Key header (`key`), and an id in its path names the record that it
+acts on. A handler's signature declares its query, body and reply, and its docstring goes into the OpenAPI document
+(routes.py).
+"""
 
 from typing import Annotated, Final, Literal
 
@@ -47,11 +53,12 @@ from raftpay.ledger import (
 
 _ALL_TIME: Final = Period()
 
+# For speed, handlers return transfers as encoded JSON. `Documented` names the type for the OpenAPI document.
 TransferJson = Annotated[bytes, Documented(TransferView)]
 TransferPageJson = Annotated[PageOf[Raw], Documented(PageOf[TransferView])]
 Timeout = Annotated[Whole, Meta(ge=0, le=2**32 - 1, description="Seconds until a hold expires; 0 for never.")]
 TargetId = Annotated[Id, Meta(description="The hold to post, adjust or void, or the transfer to reverse.")]
-Checked = Annotated[Currency, Meta(description="If given, it must be that of the accounts.")]
+ExpectedCurrency = Annotated[Currency, Meta(description="If given, it must be that of the accounts.")]
 
 
 class _Details(ApiInput, frozen=True, kw_only=True):
@@ -70,14 +77,18 @@ class _Payment(_Details, frozen=True):
     debit_account: Id
     credit_account: Id
     amount: Amount
-    currency: Checked | UnsetType = UNSET
+    currency: ExpectedCurrency | UnsetType = UNSET
 
 
 class NewTransfer(_Payment, frozen=True, kw_only=True):
     flags: tuple[Literal["balancing_debit", "balancing_credit", "forced"], ...] = ()
 
     def transfer(self, id_: str) -> Transfer:
-        """Return what `transfer_of` makes of these fields. Without flags or a date, that takes a third of its time."""
+        """Build the ledger's Transfer from this body.
+
+        Without flags or a value date it is built directly, which gives the same as `transfer_of` in a third of the
+        time.
+        """
         if self.flags or self.value_date:
             return transfer_of(self.fields(id=id_))
         return Transfer(
@@ -92,9 +103,10 @@ class NewTransfer(_Payment, frozen=True, kw_only=True):
         )
 
 
+# The body of a request to empty an account.
 class Payout(ApiInput, frozen=True):
     credit_account: Id
-    currency: Checked | UnsetType = UNSET
+    currency: ExpectedCurrency | UnsetType = UNSET
     reference: Reference = ""
     metadata: Metadata = {}
     code: Code = 0
@@ -135,7 +147,7 @@ class AnyTransferBody(_Details, frozen=True):
     debit_account: Id | UnsetType = UNSET
     credit_account: Id | UnsetType = UNSET
     amount: Amount | UnsetType = UNSET
-    currency: Checked | UnsetType = UNSET
+    currency: ExpectedCurrency | UnsetType = UNSET
     flags: tuple[TransferFlagName, ...] = ()
     target_id: TargetId | UnsetType = UNSET
     timeout_s: Timeout = 0
@@ -171,9 +183,11 @@ def period_of(since: str, until: str) -> Period:
     return Period.between(since or None, until or None)
 
 
-async def _make(call: ApiCall, transfer: Transfer) -> TransferJson:
+async def _create(call: ApiCall, transfer: Transfer) -> TransferJson:
+    """Send a transfer, and return its stored record as JSON. Raises ProblemError if the ledger refuses it."""
     outcome, returned = await call.client.make_transfer(transfer)
     check_outcome(call, outcome, flags=transfer.flags)
+    # The node usually returns the record with the outcome. Otherwise look it up.
     record, units = returned or await read_back(call, call.client.lookup_transfers, transfer.id)
     # A retry gets the same reply as the first request, even after a refund.
     return transfer_json(structs.replace(record, refunded=0) if record.refunded else record, units)
@@ -185,13 +199,13 @@ async def put_transfer(call: ApiCall, body: NewTransfer) -> TransferJson:
 
     A transfer with the flag `forced` is not declined by any limit or freeze. It needs a token with the right `force`.
     """
-    return await _make(call, body.transfer(call.id))
+    return await _create(call, body.transfer(call.id))
 
 
 @route("POST", "/v1/transfers", creates=True, is_quick=True)
 async def post_transfer(call: ApiCall, key: str, body: NewTransfer) -> TransferJson:
     """Move money, with the id in a header."""
-    return await _make(call, body.transfer(key))
+    return await _create(call, body.transfer(key))
 
 
 @route("GET", "/v1/transfers/{id}", is_quick=True)
@@ -212,7 +226,7 @@ async def reverse_transfer(call: ApiCall, key: str, body: Settlement) -> Transfe
     The flag `take_rest`, instead of an amount, reverses what earlier reversals have left. The flag `forced` reverses
     even if the payee has no funds. To refund a captured hold, give the id of the capture and not that of the hold.
     """
-    return await _make(call, transfer_of(body.fields(id=key, target_id=call.id), TransferFlag.REVERSAL))
+    return await _create(call, transfer_of(body.fields(id=key, target_id=call.id), TransferFlag.REVERSAL))
 
 
 @route("POST", "/v1/accounts/{id}/empty", creates=True, is_quick=True)
@@ -221,7 +235,7 @@ async def empty_account(call: ApiCall, key: str, body: Payout) -> TransferJson:
 
     Money that is reserved by holds stays in the account, and the overdraft is never drawn, so the amount may be 0.
     """
-    return await _make(call, transfer_of(body.fields(id=key, debit_account=call.id), TransferFlag.TAKE_REST))
+    return await _create(call, transfer_of(body.fields(id=key, debit_account=call.id), TransferFlag.TAKE_REST))
 
 
 @route("GET", "/v1/holds")
@@ -231,6 +245,7 @@ async def list_holds(call: ApiCall, query: OpenHolds) -> TransferPageJson:
     Holds are in the order in which they were last changed, so a hold that changes meanwhile can appear on two pages.
     """
     page = await call.client.open_holds(HoldsQuery(query.account or "", query.limit, query.cursor))
+    # An empty page may mean that the account does not exist, which must give a 404.
     if query.account and not page.items:
         require_record(await call.client.lookup_accounts([query.account]), "account", query.account)
     return await _page_of(call, page)
@@ -239,7 +254,7 @@ async def list_holds(call: ApiCall, query: OpenHolds) -> TransferPageJson:
 @route("PUT", "/v1/holds/{id}", creates=True, is_quick=True)
 async def put_hold(call: ApiCall, body: NewHold) -> TransferJson:
     """Reserve money."""
-    return await _make(call, transfer_of(body.fields(id=call.id), TransferFlag.PENDING))
+    return await _create(call, transfer_of(body.fields(id=call.id), TransferFlag.PENDING))
 
 
 @route("GET", "/v1/holds/{id}", is_quick=True)
@@ -257,7 +272,7 @@ async def post_hold(call: ApiCall, key: str, body: Settlement) -> TransferJson:
 
     The rest is released, unless you give the flag `keep_rest`. With `forced`, the amount may exceed the hold.
     """
-    return await _make(call, transfer_of(body.fields(id=key, target_id=call.id), TransferFlag.POST_PENDING))
+    return await _create(call, transfer_of(body.fields(id=key, target_id=call.id), TransferFlag.POST_PENDING))
 
 
 @route("POST", "/v1/holds/{id}/adjust", creates=True, is_quick=True)
@@ -269,7 +284,7 @@ async def adjust_hold(call: ApiCall, key: str, body: Adjustment) -> TransferJson
     """
     if body.total is UNSET and body.timeout_s is UNSET:
         raise problem("field", "found nothing to change, expected total, timeout_s or both", field="total")
-    return await _make(
+    return await _create(
         call, transfer_of(body.fields(id=key, target_id=call.id, amount=body.total), TransferFlag.ADJUST)
     )
 
@@ -277,7 +292,7 @@ async def adjust_hold(call: ApiCall, key: str, body: Adjustment) -> TransferJson
 @route("POST", "/v1/holds/{id}/void", creates=True, is_quick=True)
 async def void_hold(call: ApiCall, key: str, body: Settlement) -> TransferJson:
     """Release a hold."""
-    return await _make(call, transfer_of(body.fields(id=key, target_id=call.id), TransferFlag.VOID_PENDING))
+    return await _create(call, transfer_of(body.fields(id=key, target_id=call.id), TransferFlag.VOID_PENDING))
 
 
 @route("GET", "/v1/transfers")
@@ -310,6 +325,7 @@ async def list_account_transfers(call: ApiCall, query: AccountTransfersParams) -
     paging = query.limit, query.newest_first, query.cursor
     ledger_query = AccountQuery(call.id, period.first, period.last, None, query.direction, *paging)
     page = await call.client.account_transfers(ledger_query)
+    # An empty page may mean that the account does not exist, which must give a 404.
     if not page.items:
         require_record(await call.client.lookup_accounts([call.id]), "account", call.id)
     return await _page_of(call, page)
