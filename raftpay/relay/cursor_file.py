@@ -1,4 +1,7 @@
-"""Saves a reader's cursor in a file, for the relay and `raftpay tail`."""
+"""Saves a reader's cursor in a file, for the relay and `raftpay tail`.
+
+A cursor is a position in the ledger's feed of events. The file has one line, which an operator may edit.
+"""
 
 import os
 from pathlib import Path
@@ -23,7 +26,7 @@ def saved_cursor(path: Path) -> str:
 def save_cursor(path: Path, cursor: str) -> None:
     """Save the cursor atomically, so that a crash leaves either the old or the new one. Raises ConfigError."""
     try:
-        # Replace the target of a link, which may be on a volume that outlasts the link.
+        # If the path is a symbolic link, replace its target, which may be on a volume that outlasts the link.
         with replace_atomically(Path(os.path.realpath(path))) as file:
             file.write(f"{cursor}\n".encode())
     except OSError as error:

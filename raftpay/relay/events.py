@@ -1,4 +1,9 @@
-"""Defines the events that a relay sends: changes of the ledger, `ledger.rewound` after data loss, and `relay.test`."""
+"""Defines the events that a relay sends: changes of the ledger, `ledger.rewound` after data loss, and `relay.test`.
+
+follower.py builds them, delivery.py queues them, and a sender transmits each `body`. An event's *cursor* has the form
+LINEAGE-ROW-ACCOUNT, such as `7f3a-1200-35` (ledger/change_feed.py). An `account.opened` event adds one to ACCOUNT, and
+any other event adds one to ROW.
+"""
 
 import secrets
 import time
@@ -15,16 +20,18 @@ from raftpay.times import timestamp_of
 
 # An event of at most this size is always sent whole. The summary that replaces a larger event also fits in this size.
 SHORT_BYTES_MAX: Final = 1024
-_KEPT_IN_SHORT: Final = ("sequence", "cursor", "kind", "time", "by", "is_linked", "is_internal")
+_SUMMARY_KEYS: Final = ("sequence", "cursor", "kind", "time", "by", "is_linked", "is_internal")
 
 
 class RelayEvent(Struct, gc=False):
     # The event's position in the change feed, which also serves as its id.
     cursor: str
     kind: str = ""
+    # Nanoseconds since the epoch.
     time: int = 0
     # The event as JSON.
     body: bytes = b""
+    # The accounts that the event affects. Events that share an account are delivered in order.
     accounts: Collection[str] = ()
     # True if the event needs no sending: the receiver has confirmed it, or it only serves to advance the cursor.
     is_done: bool = False
@@ -41,14 +48,14 @@ class RelayEvent(Struct, gc=False):
         To be unique, its cursor combines the position of the last surviving event with the restored ledger's prefix.
         """
         cursor = f"{loss.lineage}-{loss.rewind_to.partition('-')[2]}"
-        return cls._own(cursor, "ledger.rewound", loss.time, sequence=loss.sequence, rewind_to=loss.rewind_to)
+        return cls._made_by_relay(cursor, "ledger.rewound", loss.time, sequence=loss.sequence, rewind_to=loss.rewind_to)
 
     @classmethod
     def test(cls) -> Self:
-        return cls._own(f"test-{secrets.token_hex(8)}", "relay.test", time.time_ns(), sequence=0)
+        return cls._made_by_relay(f"test-{secrets.token_hex(8)}", "relay.test", time.time_ns(), sequence=0)
 
     @classmethod
-    def _own(cls, cursor: str, kind: str, time_ns: int, **more: object) -> Self:
+    def _made_by_relay(cls, cursor: str, kind: str, time_ns: int, **more: object) -> Self:
         fields = {"cursor": cursor, "kind": kind, "time": timestamp_of(time_ns), "by": "", **more}
         return cls(cursor, kind, time_ns, msgspec.json.encode(fields))
 
@@ -59,17 +66,17 @@ class RelayEvent(Struct, gc=False):
         """
         if len(self.body) <= max(size_bytes_max, SHORT_BYTES_MAX):
             return self.body
-        whole = msgspec.json.decode(self.body)
+        fields = msgspec.json.decode(self.body)
         after = cursor_before(self.cursor, self.kind)
-        short = {key: whole[key] for key in _KEPT_IN_SHORT if key in whole}
+        summary = {key: fields[key] for key in _SUMMARY_KEYS if key in fields}
         return msgspec.json.encode(
-            short | {"is_truncated": True, "after": after, "fetch": f"/v1/changes?after={after}&limit=1&rewinds=true"}
+            summary | {"is_truncated": True, "after": after, "fetch": f"/v1/changes?after={after}&limit=1&rewinds=true"}
         )
 
 
 def cursor_before(cursor: str, kind: str) -> str:
-    """Return the cursor just before an event. A cursor counts opened accounts and other events separately."""
-    at = try_position(cursor)
-    assert at is not None
+    """Return the cursor just before an event: subtract one from the counter that the event has advanced."""
+    position = try_position(cursor)
+    assert position is not None
     is_account = kind == "account.opened"
-    return f"{lineage_of(cursor)}-{at.row - (not is_account)}-{at.account - is_account}"
+    return f"{lineage_of(cursor)}-{position.row - (not is_account)}-{position.account - is_account}"

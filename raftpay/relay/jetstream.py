@@ -1,5 +1,8 @@
 """Connects to NATS, creates the stream if needed, and publishes events to JetStream in order, many at a time.
 
+delivery.py calls `JetStreamSender.send` with the next events, and retries those that were not stored. A JetStream
+*stream* stores the messages of some subjects, numbers them, and answers each with an acknowledgement (*ack*).
+
 1. Each message has a Nats-Msg-Id, by which the stream drops repeats within its duplicate window.
 2. One message is sent alone, to learn the stream's sequence number. The next ones are sent together, and each names the
    sequence number that it must follow. If one is lost or refused, the stream therefore refuses all later ones.
@@ -8,6 +11,9 @@
    would avoid that risk, but in NATS 2.15 a mismatch takes down a replicated stream.
 4. In NATS 2.10, a replicated stream remembers the id of a message that it has refused. It answers a retry with
    "duplicate" and sequence 0, or with "in process", without storing it. The event is then sent with a new id.
+
+For example, if event A is stored as number 41, then B is sent with Nats-Expected-Last-Sequence 41, and C with 42. If B
+is lost, the stream is still at 41 and refuses C, so that C cannot overtake B.
 """
 
 import asyncio
@@ -41,11 +47,14 @@ _log: Final = logging.getLogger("raftpay.relay")
 _DUPLICATE_WINDOW_DEFAULT_S: Final = 3600
 # A stream's configuration is checked again at this interval, because it can be edited while the relay is connected.
 _CHECK_AGAIN_S: Final = 60.0
+# If NATS does not answer that check, it is repeated after this time, and the pause doubles each time.
 _ASK_AGAIN_S_FIRST: Final = 1.0
 _NO_ANSWER: Final = "NATS has not described the stream; the relay will ask again"
 _CLOSE_S_MAX: Final = 1.0
+# The groups are the scheme, the credentials (USER:PASSWORD or TOKEN) if any, and HOST:PORT.
 _SERVER: Final = re.compile(r"((?:nats|tls)://)(?:(.*)@)?([^@]+)")
 _NAMED_SERVER: Final = re.compile(r"(?P<scheme>\w+://)(?P<host>[\w.-]+)(?P<rest>.*)")
+# Finds the JWT and the user's seed between the dashed lines of a .creds file.
 _CREDENTIALS: Final = re.compile(r"-\s+(eyJ[\w.=-]+)\s+-.*-\s+(SU[A-Z2-7]{56})\s+-", re.DOTALL | re.ASCII)
 Options = dict[str, Any]  # The keyword arguments for connecting a NATS client, which have many types.
 
@@ -71,6 +80,7 @@ def _credentials_in(path: Path) -> Options:
         raise ConfigError(f"credentials_file: {path} cannot be read: {error.strerror}") from error
     if match is None:
         raise ConfigError(f"credentials_file: expected a user's JWT and seed in {path}, as from `nsc generate creds`")
+    # The seed lacks the padding that b32decode requires.
     key = Ed25519PrivateKey.from_private_bytes(base64.b32decode(f"{match[2]}======")[2:34])
     return {"user_jwt_cb": match[1].encode, "signature_cb": lambda nonce: base64.b64encode(key.sign(nonce.encode()))}
 
@@ -80,24 +90,30 @@ def _connect_options(server: str) -> list[Options]:
     match = _SERVER.fullmatch(server)
     if match is None:
         raise ConfigError("url: expected nats://HOST:PORT or tls://HOST:PORT; several are separated by commas")
-    words = tuple(match[2].split(":", 1)) if match[2] else ()
-    keys = ("user", "password") if words[1:] else ("token",)
-    logins = dict.fromkeys((tuple(map(unquote, words)), words))
+    credentials = tuple(match[2].split(":", 1)) if match[2] else ()
+    keys = ("user", "password") if credentials[1:] else ("token",)
+    logins = dict.fromkeys((tuple(map(unquote, credentials)), credentials))
     return [{"servers": match[1] + match[3], **dict(zip(keys, login, strict=False))} for login in logins]
 
 
-async def _with_addresses(way: Options) -> Options:
-    """Replace a server's name with its addresses. The library would give DNS only its two seconds for connecting."""
-    match = _NAMED_SERVER.fullmatch(way["servers"])
+async def _with_addresses(options: Options) -> Options:
+    """Replace a server's name with its addresses in the connect options.
+
+    The NATS library would count a slow DNS lookup against its two seconds for connecting.
+    """
+    match = _NAMED_SERVER.fullmatch(options["servers"])
     if match is None or not is_name(match["host"]):
-        return way
+        return options
     hosts = [f"[{address}]" if ":" in address else address for address in await resolve_patiently(match["host"])]
     servers = [match["scheme"] + host + match["rest"] for host in hosts]
-    return way | {"servers": servers, "tls_hostname": match["host"], "dont_randomize": True}
+    return options | {"servers": servers, "tls_hostname": match["host"], "dont_randomize": True}
 
 
 def _stream_subjects(prefixes: Sequence[str]) -> list[str]:
-    """Return the wildcards for these subjects. "a" replaces "a.b", because NATS refuses overlaps in a stream."""
+    """Return the wildcard subjects that cover these prefixes.
+
+    The prefixes "a" and "a.b" give only "a.>", because NATS refuses overlapping subjects in a stream.
+    """
     subjects = set()
     for prefix in prefixes:
         if not any(prefix.startswith(f"{other}.") for other in prefixes):
@@ -114,7 +130,8 @@ class NatsConnection:
 
     def __init__(self, endpoint: Nats, folder: Path, subjects: list[str], on_closed: Callable[[], None]) -> None:
         urls = endpoint.url.replace(",", " ").split() or [""]
-        self._ways = deque(way for url in urls for way in _connect_options(url))
+        # The connect options to try in turn: one set for each server and each reading of its credentials.
+        self._candidates = deque(options for url in urls for options in _connect_options(url))
         self._options = _credentials_in(folder / endpoint.credentials_file) if endpoint.credentials_file else {}
         has_tls_files = endpoint.ca_file or endpoint.certificate_file or endpoint.key_file
         if has_tls_files or "tls://" in endpoint.url:
@@ -126,6 +143,7 @@ class NatsConnection:
         self.client: Client | None = None
         # The last error that the NATS library reported, or "".
         self.error = ""
+        # The last check of each stream, by name.
         self._checks: dict[str, _Check] = {}
 
     async def open(self) -> Client:
@@ -138,16 +156,16 @@ class NatsConnection:
             self._on_closed()
 
         # Disable the library's reconnects, which would buffer events. The relay does its own retrying.
-        once: Options = {"allow_reconnect": False, "max_reconnect_attempts": 1, "reconnect_time_wait": 0}
-        for _ in range(len(self._ways)):
+        no_reconnects: Options = {"allow_reconnect": False, "max_reconnect_attempts": 1, "reconnect_time_wait": 0}
+        for _ in range(len(self._candidates)):
             await self.aclose()
-            self._ways.rotate(-1)
+            self._candidates.rotate(-1)
             self.client = Client()
             self.error = ""
             self._checks = {}
             try:
-                way = await _with_addresses(self._ways[-1])
-                await self.client.connect(error_cb=note, closed_cb=closed, **once, **way, **self._options)
+                options = await _with_addresses(self._candidates[-1])
+                await self.client.connect(error_cb=note, closed_cb=closed, **no_reconnects, **options, **self._options)
             except (nats.errors.Error, OSError) as error:
                 self.error = self.error or str(error)
             else:
@@ -157,6 +175,7 @@ class NatsConnection:
         raise DeliveryError(f"no connection: {self.error or 'no answer'}")
 
     async def _create_stream(self, client: Client) -> None:
+        """Create the configured stream if it is missing. Raises DeliveryError if it exists with too few replicas."""
         name = self._endpoint.stream
         replicas = self._endpoint.replicas or 1
         streams = client.jetstream()
@@ -175,7 +194,7 @@ class NatsConnection:
                     f"replicas of the stream {name}: found {stream_replicas}, expected {replicas}; {advice}"
                 )
 
-    async def try_confirm_own(self, stream: str) -> bool:
+    async def try_confirm_pipelining(self, stream: str) -> bool:
         """Return whether it is known to be safe to send several events to the stream at once. The answer is cached."""
         last = self._checks.get(stream)
         if last is not None and time.monotonic() < last.time + last.valid_s:
@@ -227,8 +246,10 @@ class NatsConnection:
 
 
 _IN_FLIGHT_BYTES_MAX: Final = 1024 * 1024
+# The room that is left in each message for its headers.
 _HEADER_BYTES: Final = 256
 _ACK_S_MAX: Final = 5.0
+# A test event is sent only if the stream has stored nothing for this long.
 _QUIET_S: Final = 1.0
 # Error codes of the JetStream API.
 _TOO_LARGE: Final = 10054
@@ -242,6 +263,8 @@ class _Problem(Struct, frozen=True):
 
 
 class _Ack(Struct, frozen=True, gc=False):
+    """JetStream's reply to a published message. `seq` is its number in the stream, or 0 if it was not stored."""
+
     stream: str = ""
     seq: int = 0
     duplicate: bool = False
@@ -259,7 +282,8 @@ class _Attempts(Struct):
 
 
 _decode: Final = msgspec.json.Decoder(_Ack).decode
-_FIRST: Final = _Attempts()
+# The record of an event that has not failed yet. It is shared, and never changed.
+_NO_ATTEMPTS: Final = _Attempts()
 
 
 def _count_stored(acks: Sequence[_Ack]) -> int:
@@ -282,16 +306,19 @@ class JetStreamSender:
         self._endpoint = endpoint
         self._answered = asyncio.Event()
         self._connection = NatsConnection(endpoint, folder, subjects, self._answered.set)
-        self.events_max = self._in_flight = endpoint.in_flight
+        # `events_max` is how many events delivery.py may pass to the next `send`. It is 1 while pipelining is unsafe.
+        self.events_max = self._in_flight_max = endpoint.in_flight
+        # The prefix of this connection's reply subjects. "" makes the next `send` connect anew.
         self._inbox = ""
-        self._published = 0
+        self._published_count = 0
         # Maps each sent message's reply subject to its acknowledgement, or to None until that arrives.
         self._acks: dict[str, _Ack | None] = {}
-        self._missing = 0
+        self._missing_acks = 0
+        # The failed attempts of each event that is not stored yet, by cursor.
         self._attempts: dict[str, _Attempts] = {}
         # The monotonic time of the first "message id in process" reply since the last connection error, or infinity. If
         # such replies persist, the events get new message ids.
-        self._doubted_at = math.inf
+        self._in_process_since_s = math.inf
 
     async def send(self, events: Sequence[RelayEvent]) -> int:
         """Publish the events, and return how many leading events were stored. With 0, the caller should retry at once.
@@ -302,25 +329,30 @@ class JetStreamSender:
             (first,) = acks = await self._publish(client, events[:1])
             # Sending the rest together needs the stream's last sequence number. A duplicate's reply has an older one.
             is_new = bool(first.seq) and not first.duplicate
-            is_wide = is_new and self._in_flight > 1 and await self._connection.try_confirm_own(first.stream)
-            self.events_max = self._in_flight if is_wide else 1
-            if is_wide:
+            may_pipeline = (
+                is_new and self._in_flight_max > 1 and await self._connection.try_confirm_pipelining(first.stream)
+            )
+            self.events_max = self._in_flight_max if may_pipeline else 1
+            if may_pipeline:
                 acks += await self._publish(client, events[1:], first.seq)
-        count = _count_stored(acks)
+        stored_count = _count_stored(acks)
         if self._attempts:
-            for event in events[:count]:
+            for event in events[:stored_count]:
                 self._attempts.pop(event.cursor, None)
-        if any(ack.seq and not ack.duplicate for ack in acks[count:]):
-            self._in_flight = 1
+        # An event was stored although an earlier one was not, so the danger of rule 3 has come true.
+        if any(ack.seq and not ack.duplicate for ack in acks[stored_count:]):
+            self._in_flight_max = 1
             message = "stored out of order, because the stream has another publisher; set in_flight = 1"
-            log_line(_log, logging.ERROR, message, stream=first.stream, event=events[count].cursor)
-        if count < len(acks):
-            self._handle_refusals(events[count:], acks[count:], is_first=not count)
-        return count
+            log_line(_log, logging.ERROR, message, stream=first.stream, event=events[stored_count].cursor)
+        if stored_count < len(acks):
+            self._handle_refusals(events[stored_count:], acks[stored_count:], stored_none=not stored_count)
+        return stored_count
 
     async def send_test(self) -> None:
         """Publish a test event. Raises DeliveryError if the stream is busy, as the test could disturb the order."""
         async with self._connected() as client:
+            # Expecting the sequence number 0 succeeds only in an empty stream. Otherwise the error's last word is the
+            # real number, and the second attempt succeeds if that has not changed meanwhile.
             (ack,) = await self._publish(client, [RelayEvent.test()], 0)
             if ack.error and ack.error.err_code == _WRONG_SEQUENCE:
                 await asyncio.sleep(_QUIET_S)
@@ -331,15 +363,17 @@ class JetStreamSender:
 
     @contextlib.asynccontextmanager
     async def _connected(self) -> AsyncIterator[Client]:
+        """Yield a connected client for a limited time. Any error closes the connection, and becomes a DeliveryError."""
         try:
             async with asyncio.timeout(ANSWER_S_MAX):
                 yield await self._client()
         except Exception as error:
             # Any exception is caught because the NATS library does not wrap them all, such as for a non-JSON reply.
             why = str(error) if isinstance(error, DeliveryError) else self._connection.error or str(error)
-            self._doubted_at = math.inf
-            for tried in self._attempts.values():
-                tried.is_refused = False
+            self._in_process_since_s = math.inf
+            # The outcome of the last attempt is now unknown, so no event counts as definitely refused.
+            for attempts in self._attempts.values():
+                attempts.is_refused = False
             await self.aclose()
             raise DeliveryError(why or "no acknowledgement from a stream") from error
 
@@ -348,32 +382,38 @@ class JetStreamSender:
         if client is None or not client.is_connected or not self._inbox:
             client = await self._connection.open()
             self._inbox = client.new_inbox()
-            await client.subscribe(f"{self._inbox}.*", cb=self._take)
+            await client.subscribe(f"{self._inbox}.*", cb=self._record_ack)
         return client
 
     async def _publish(self, client: Client, events: Sequence[RelayEvent], after: int | None = None) -> list[_Ack]:
-        """Publish events and await the replies. `after`, if given, must be the stream's last sequence number."""
+        """Publish the leading events, up to about _IN_FLIGHT_BYTES_MAX, and return their acks in order.
+
+        If `after` is given, the stream stores them only if that is its last sequence number (rule 2).
+        """
         subject = self._endpoint.subject
         room = _IN_FLIGHT_BYTES_MAX
         bytes_max = min(self._endpoint.bytes_max or BYTES_MAX, client.max_payload) - _HEADER_BYTES - len(subject)
         self._acks = {}
-        self._missing = 0
+        self._missing_acks = 0
         for event in events:
-            tried = self._attempts.get(event.cursor, _FIRST)
-            body = event.within(0 if tried.is_too_large else bytes_max)
+            attempts = self._attempts.get(event.cursor, _NO_ATTEMPTS)
+            # A limit of 0 gives the short summary instead of the event.
+            body = event.within(0 if attempts.is_too_large else bytes_max)
             # The message id includes the subject, because two endpoints may publish the same event to one stream.
-            id_ = f"{subject}:{event.cursor}#{tried.spent_ids}" if tried.spent_ids else f"{subject}:{event.cursor}"
+            id_ = (
+                f"{subject}:{event.cursor}#{attempts.spent_ids}" if attempts.spent_ids else f"{subject}:{event.cursor}"
+            )
             headers = {"Nats-Msg-Id": id_}
             if after is not None:
                 headers["Nats-Expected-Last-Sequence"] = str(after + len(self._acks))
-            self._published += 1
-            self._missing += 1
-            self._acks[reply := f"{self._inbox}.{self._published}"] = None
+            self._published_count += 1
+            self._missing_acks += 1
+            self._acks[reply := f"{self._inbox}.{self._published_count}"] = None
             await client.publish(f"{subject}.{event.kind}", body, reply, headers)
             room -= len(body)
             if room < 0:
                 break
-        while self._missing:
+        while self._missing_acks:
             if not client.is_connected:
                 raise ConnectionError("the connection was lost")
             self._answered.clear()
@@ -381,39 +421,45 @@ class JetStreamSender:
                 await self._answered.wait()
         return [ack for ack in self._acks.values() if ack is not None]
 
-    async def _take(self, message: Msg) -> None:
+    async def _record_ack(self, message: Msg) -> None:
         """Record JetStream's reply to a published event. Replies from ordinary subscribers are ignored."""
         try:
             ack = _decode(message.data)
         except ValueError:
+            # The reply is no JSON. With the status 503, it is the notice of NATS that nobody listens to the subject.
             advice = "it is down or missing. Create one, or set `stream`"
             problem = _Problem(f"no stream takes {self._endpoint.subject}.>: {advice}")
             ack = _Ack(error=problem if (message.headers or {}).get("Status") == "503" else None)
+        # Only a reply that is still awaited has the value None.
         if (ack.stream or ack.error) and self._acks.get(message.subject, ack) is None:
             self._acks[message.subject] = ack
-            self._missing -= 1
+            self._missing_acks -= 1
             self._answered.set()
 
-    def _handle_refusals(self, events: Sequence[RelayEvent], acks: Sequence[_Ack], *, is_first: bool) -> None:
+    def _handle_refusals(self, events: Sequence[RelayEvent], acks: Sequence[_Ack], *, stored_none: bool) -> None:
         """Prepare the retry of events that the stream did not store, by giving them a new id or a shorter body.
 
-        Raises DeliveryError if nothing was stored and an immediate retry would fail again.
+        `stored_none` says that this `send` has stored no event. DeliveryError is then raised if an immediate retry of
+        the first event would fail again.
         """
         problems = []
         for event, ack in zip(events, acks, strict=False):
-            tried = self._attempts.setdefault(event.cursor, _Attempts())
+            attempts = self._attempts.setdefault(event.cursor, _Attempts())
+            # An ack with neither an error nor a sequence number is the false "duplicate" of rule 4.
             problem = ack.error or _Problem("an earlier attempt is still in process", 0 if ack.seq else _ID_IN_PROCESS)
-            is_fixed = False
+            may_retry_at_once = False
             if problem.err_code == _ID_IN_PROCESS:
-                self._doubted_at = min(self._doubted_at, time.monotonic())
-                is_fixed = tried.is_refused or time.monotonic() > self._doubted_at + ANSWER_S_MAX
-                tried.spent_ids += is_fixed
+                self._in_process_since_s = min(self._in_process_since_s, time.monotonic())
+                # The event gets a new id only once the old one is no longer expected to be stored: its last attempt was
+                # definitely refused, or such replies have persisted for ANSWER_S_MAX.
+                may_retry_at_once = attempts.is_refused or time.monotonic() > self._in_process_since_s + ANSWER_S_MAX
+                attempts.spent_ids += may_retry_at_once
             elif problem.err_code == _TOO_LARGE and len(event.body) > SHORT_BYTES_MAX:
-                is_fixed = not tried.is_too_large
-                tried.is_too_large = True
-            tried.is_refused = problem.err_code in (_WRONG_SEQUENCE, _TOO_LARGE)
-            problems.append(None if is_fixed else problem)
-        if is_first and problems[0]:
+                may_retry_at_once = not attempts.is_too_large
+                attempts.is_too_large = True
+            attempts.is_refused = problem.err_code in (_WRONG_SEQUENCE, _TOO_LARGE)
+            problems.append(None if may_retry_at_once else problem)
+        if stored_none and problems[0]:
             if not problems[0].err_code:
                 # Clearing the inbox forces a reconnect, which tries another server and recreates a missing stream.
                 self._inbox = ""

@@ -1,6 +1,8 @@
 """Runs all endpoints of one configuration file, and serves the relay's Prometheus /metrics and /healthz.
 
-Each endpoint has its own position and lease, so an endpoint that is down does not delay the others.
+`raftpay relay` runs one Relay. An *endpoint* is one configured webhook or NATS subject, and gets one EndpointFollower
+(follower.py). Each has its own *position* in the feed of events, and its own *lease*, which lets only one relay serve
+it. So an endpoint that is down does not delay the others.
 """
 
 import asyncio
@@ -35,6 +37,7 @@ from raftpay.wire.tls_watch import CertificateWatch
 
 
 def _lag_s(follower: EndpointFollower) -> float:
+    """Return the age of the oldest unconfirmed event, or 0 if none is waiting."""
     since = follower.position.progress.waiting_since
     return max(0.0, round(time.time() - since / 1e9, 3)) if since else 0.0
 
@@ -49,23 +52,25 @@ def _certificate_lifetime_s(follower: EndpointFollower) -> float | None:
     return None if expiry is None else expiry.lifetime_s
 
 
+# For each metric: its name without the prefix, its help text, and a function that returns an endpoint's value, or None
+# to leave the metric out.
 _METRICS: Final[dict[str, tuple[str, Callable[[EndpointFollower], float | None]]]] = {
-    "sending": ("1 if this relay has the endpoint's lease.", lambda one: one.position.is_held),
+    "sending": ("1 if this relay has the endpoint's lease.", lambda follower: follower.position.is_held),
     "lag_seconds": ("The age of the oldest event that is not confirmed.", _lag_s),
     "failing": (
         "1 while an event is retried, or the endpoint is stopped.",
-        lambda one: bool(one.position.progress.event) or one.position.progress.is_stopped,
+        lambda follower: bool(follower.position.progress.event) or follower.position.progress.is_stopped,
     ),
-    "events_total": ("Events that the endpoint has confirmed.", lambda one: one.delivery.confirmed),
-    "failures_total": ("Attempts that have failed.", lambda one: one.delivery.failures),
+    "events_total": ("Events that the endpoint has confirmed.", lambda follower: follower.delivery.confirmed),
+    "failures_total": ("Attempts that have failed.", lambda follower: follower.delivery.failures),
     "certificate_left_seconds": ("Until the endpoint's certificate_file, or its CA, expires.", _certificate_left_s),
     "certificate_lifetime_seconds": ("Lifetime of the certificate or CA to renew first.", _certificate_lifetime_s),
 }
 
 
 def metric_lines(followers: Sequence[EndpointFollower]) -> Iterator[str]:
-    for short, (meaning, measure) in _METRICS.items():
-        name = f"raftpay_relay_{short}"
+    for suffix, (meaning, measure) in _METRICS.items():
+        name = f"raftpay_relay_{suffix}"
         yield f"# HELP {name} {meaning}\n# TYPE {name} {'counter' if name.endswith('_total') else 'gauge'}\n"
         for follower in followers:
             if (value := measure(follower)) is not None:
@@ -102,12 +107,15 @@ def sender_of(endpoints: Endpoints, name: str, folder: Path) -> Sender:
     try:
         if isinstance(endpoint, Webhook):
             return WebhookSender(endpoint, folder)
-        near = [one for one in endpoints.nats.values() if one.url == endpoint.url]
-        if sum(f"{one.subject}.".startswith(f"{endpoint.subject}.") for one in near) > 1:
+        on_same_server = [other for other in endpoints.nats.values() if other.url == endpoint.url]
+        # The count includes this endpoint itself.
+        if sum(f"{other.subject}.".startswith(f"{endpoint.subject}.") for other in on_same_server) > 1:
             # Another endpoint publishes under the same subject, which the stream's configuration does not reveal. Send
             # one event at a time, because sending several is safe only for a stream's sole publisher.
             endpoint = replace(endpoint, in_flight=1)
-        return JetStreamSender(endpoint, folder, [one.subject for one in near if one.stream == endpoint.stream])
+        return JetStreamSender(
+            endpoint, folder, [other.subject for other in on_same_server if other.stream == endpoint.stream]
+        )
     except ConfigError as error:
         raise ConfigError(f"[{name}] {error}") from error
 
@@ -118,7 +126,7 @@ async def send_test(sender: Sender) -> None:
 
 
 @contextlib.contextmanager
-def _holding(positions: Path) -> Iterator[str]:
+def _lock_positions(positions: Path) -> Iterator[str]:
     """Lock the folder of cursor files, and yield the name by which the cluster identifies this relay.
 
     The name stays the same after a restart, so a restarted relay need not wait for its own leases to expire.
@@ -156,8 +164,10 @@ class Relay:
         Raises ConfigError for bad settings, and Rejected if the token is refused or no endpoint has a usable cursor.
         """
         positions = self._folder / self._endpoints.positions
-        watches = {name: CertificateWatch(one.tls_files(self._folder)) for name, one in self._endpoints.by_name.items()}
-        with _holding(positions) as holder:
+        watches = {
+            name: CertificateWatch(config.tls_files(self._folder)) for name, config in self._endpoints.by_name.items()
+        }
+        with _lock_positions(positions) as holder:
             for name, endpoint in self._endpoints.by_name.items():
                 sender = sender_of(self._endpoints, name, self._folder)
                 position = EndpointPosition(positions / name, target=endpoint.target, holder=holder)
@@ -170,14 +180,16 @@ class Relay:
                     for follower in self.followers:
                         tasks.create_task(follower.run())
                         tasks.create_task(watches[follower.name].run(partial(self._try_reload, follower)))
-                    await self._wait_all_lost()
+                    await self._raise_when_all_cursors_lost()
             except ExceptionGroup as errors:
+                # Raise the first real error without the groups around it, so that callers can catch it by its type.
                 first: Exception = errors
                 while isinstance(first, ExceptionGroup):
                     first = first.exceptions[0]
                 raise first from None
 
-    async def _wait_all_lost(self) -> None:
+    async def _raise_when_all_cursors_lost(self) -> None:
+        """Raise the first endpoint's error once no endpoint has a usable cursor. Until then, keep waiting."""
         while True:
             await asyncio.sleep(SAVE_S)
             lost = [follower.lost for follower in self.followers if follower.lost]
@@ -191,6 +203,7 @@ class Relay:
                 follower.resumes_with_next_sender = True
 
     def _try_reload(self, follower: EndpointFollower) -> bool:
+        """Give the follower a sender with freshly read files. If they are unusable, log why and return False."""
         try:
             follower.next_sender = sender_of(self._endpoints, follower.name, self._folder)
         except ConfigError as error:

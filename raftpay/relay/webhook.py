@@ -1,4 +1,9 @@
-"""Delivers events as Standard Webhooks (standardwebhooks.com): POST requests signed over their id, time and body."""
+"""Delivers events as Standard Webhooks (standardwebhooks.com): POST requests signed over their id, time and body.
+
+delivery.py calls `WebhookSender.send` with the next events, and retries after a DeliveryError. A 2xx reply confirms the
+events. After a 413, fewer events are sent, or a summary of a single one. A 410 stops the endpoint until an operator
+resumes it. Any other reply is a failure.
+"""
 
 import base64
 import contextlib
@@ -30,13 +35,15 @@ from raftpay.wire.names import family_of, resolve_patiently
 BATCH_BYTES: Final = 1_000_000
 RETRY_AFTER_S_MAX: Final = 86_400.0
 # After an HTTP 413 (request too large), the relay sends smaller batches for this long.
-_SMALLER_S: Final = 60.0
+_REDUCED_SIZE_S: Final = 60.0
+# The room that is left in a request for the JSON object around the events.
 _ENVELOPE_BYTES: Final = 100
+# The longest status line or header that is accepted in a reply.
 _REPLY_BYTES_MAX: Final = 256 * 1024
 
 
 class _Resolver(AbstractResolver):
-    """Resolves names as all other dials do, so that deliveries go on while DNS is slow or down."""
+    """Makes aiohttp use raftpay's own resolver (wire/names.py), so that deliveries go on while DNS is slow or down."""
 
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
@@ -74,7 +81,7 @@ def _secrets_in(path: Path) -> list[bytes]:
 def check_url(key: str, text: str) -> tuple[URL, str]:
     """Split a URL into the URL without credentials, and a Basic authorization value or "".
 
-    Raises ConfigError, whose message never quotes the URL, because it may contain a password.
+    Raises ConfigError, whose message names the setting `key`. It never quotes the URL, which may contain a password.
     """
     try:
         url = URL(text)
@@ -83,9 +90,10 @@ def check_url(key: str, text: str) -> tuple[URL, str]:
         is_valid = False
     if not is_valid:
         raise ConfigError(f"{key}: expected one that begins with https:// and a host; in a password, write / as %2F")
-    pair = f"{url.user or ''}:{url.password or ''}"
-    encoded = pair.encode("latin-1" if max(pair) <= "\xff" else "utf-8")
-    return url.with_user(None), "" if pair == ":" else f"Basic {base64.b64encode(encoded).decode()}"
+    credentials = f"{url.user or ''}:{url.password or ''}"
+    # Use Latin-1 if it has all the characters, and otherwise UTF-8.
+    encoded = credentials.encode("latin-1" if max(credentials) <= "\xff" else "utf-8")
+    return url.with_user(None), "" if credentials == ":" else f"Basic {base64.b64encode(encoded).decode()}"
 
 
 def _redirect(location: str) -> str:
@@ -109,19 +117,19 @@ class WebhookSender:
     """Posts signed events to one webhook. Files are relative to `folder`. Invalid settings raise ConfigError."""
 
     def __init__(self, endpoint: Webhook, folder: Path) -> None:
-        self._url, login = check_url("url", endpoint.url)
+        self._url, authorization = check_url("url", endpoint.url)
         self._proxy: URL | None
-        self._proxy, proxy_login = check_url("proxy", endpoint.proxy) if endpoint.proxy else (None, "")
+        self._proxy, proxy_authorization = check_url("proxy", endpoint.proxy) if endpoint.proxy else (None, "")
         hops = filter(None, (self._url, self._proxy))
-        is_near = all(is_loopback(url.host or "") for url in hops)
-        if self._url.scheme == "http" and not (is_near or endpoint.allow_http):
+        is_all_loopback = all(is_loopback(url.host or "") for url in hops)
+        if self._url.scheme == "http" and not (is_all_loopback or endpoint.allow_http):
             raise ConfigError("url: payments would cross the network in the clear. Use https, or set allow_http = true")
         self._secrets = _secrets_in(folder / endpoint.secret_file)
         self._tls = endpoint.tls(folder)
         self._headers = {"Content-Type": "application/json", "User-Agent": f"raftpay/{raftpay.__version__}"}
-        if login:
-            self._headers["Authorization"] = login
-        self._proxy_headers = {"Proxy-Authorization": proxy_login} if proxy_login else {}
+        if authorization:
+            self._headers["Authorization"] = authorization
+        self._proxy_headers = {"Proxy-Authorization": proxy_authorization} if proxy_authorization else {}
         # Only HTTPS opens a tunnel through the proxy. With plain HTTP, each request must carry the proxy's credentials.
         if self._url.scheme == "http":
             self._headers |= self._proxy_headers
@@ -129,8 +137,9 @@ class WebhookSender:
         self.concurrency = endpoint.concurrency
         self._is_batch = endpoint.batch is not None
         self._bytes_max = (endpoint.bytes_max or (BATCH_BYTES if self._is_batch else BYTES_MAX)) - _ENVELOPE_BYTES
-        self._smaller_bytes = 0
-        self._smaller_until = -math.inf
+        # After an HTTP 413, this lower size limit applies until the monotonic time below.
+        self._reduced_bytes_max = 0
+        self._reduced_until_s = -math.inf
         self._session: aiohttp.ClientSession | None = None
 
     async def send(self, events: Sequence[RelayEvent]) -> int:
@@ -138,15 +147,16 @@ class WebhookSender:
 
         The result is 0 if the request was too large. The caller should then retry, and the batch will be smaller.
         """
-        bodies = self._fitting(events)
+        bodies = self._bodies_that_fit(events)
         status, retry_after, location = await self._post(events[: len(bodies)], bodies)
         # Shrink the request after HTTP 413 (too large), unless a Retry-After header says that the refusal is temporary.
         if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and not retry_after:
             if len(bodies) > 1:
-                self._smaller_bytes = sum(map(len, bodies)) // 2
-                self._smaller_until = time.monotonic() + _SMALLER_S
+                self._reduced_bytes_max = sum(map(len, bodies)) // 2
+                self._reduced_until_s = time.monotonic() + _REDUCED_SIZE_S
                 return 0
             if len(bodies[0]) > SHORT_BYTES_MAX:
+                # Even one event is too large, so send its summary, which has a link to the full event.
                 status, retry_after, location = await self._post(events[:1], [events[0].within(0)])
         if status == HTTPStatus.GONE:
             raise DeliveryError("it answered 410, so it wants no more events; `raftpay relay resume` goes on", math.inf)
@@ -158,18 +168,20 @@ class WebhookSender:
     async def send_test(self) -> None:
         await self.send([RelayEvent.test()])
 
-    def _fitting(self, events: Sequence[RelayEvent]) -> list[bytes]:
+    def _bodies_that_fit(self, events: Sequence[RelayEvent]) -> list[bytes]:
+        """Return the bodies of as many leading events as fit into one request, and at least one."""
         bodies: list[bytes] = []
-        room = self._smaller_bytes if time.monotonic() < self._smaller_until else self._bytes_max
+        room = self._reduced_bytes_max if time.monotonic() < self._reduced_until_s else self._bytes_max
         for event in events:
             body = event.within(self._bytes_max)
-            room -= len(body) + 1
+            room -= len(body) + 1  # One byte is for the comma.
             if room < 0 and bodies:
                 break
             bodies.append(body)
         return bodies
 
     def _signed(self, events: Sequence[RelayEvent], bodies: Sequence[bytes]) -> tuple[bytes, dict[str, str]]:
+        """Return the request's body and its headers, which include the signatures."""
         id_ = events[0].cursor
         kind = events[0].kind
         data = bodies[0]
