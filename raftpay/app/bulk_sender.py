@@ -1,7 +1,10 @@
 """Sends a long list of accounts, transfers and transactions in order, in batches that never split a linked chain.
 
-An imported event must have a later timestamp than all events before it, so a skipped one can never be added afterwards.
-An import therefore stops at its first refusal.
+The command line's loading of files uses `send`. An *event* here is one item of that list. A *linked chain* is a run of
+accounts or transfers that succeed or fail together: all but the last have the flag LINKED.
+
+An *imported* event keeps its timestamp from another system. That must be later than those of all events before it, so a
+skipped one can never be added afterwards. An import therefore stops at its first refusal.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -36,6 +39,8 @@ def send(
     try:
         stored = check_import(client, events, warn)
     except NotCommitted as error:
+        # NotCommitted and Rejected would claim that the events are not in the ledger, but an earlier run may have sent
+        # them.
         raise OutcomeUnknown(error.args[0], f"{_NOTHING_SENT}: send the same again") from error
     except Rejected as error:
         raise OutcomeUnknown(error.args[0], f"{_NOTHING_SENT}: correct that, and send the same ids again") from error
@@ -51,6 +56,10 @@ def send(
 
 
 def transact(client: Client, event: Transaction | TransactionSettlement, *, sent_before: bool) -> TransactionOutcome:
+    """Send one transaction, or the post or void of one.
+
+    `sent_before` says that an earlier run may have sent the same id, so that no error claims that it had no effect.
+    """
     if isinstance(event, Transaction):
         return client.create_transaction(event, sent_before=sent_before)
     if event.voids:
@@ -85,6 +94,7 @@ def _import(
             # Another run has imported this event since it was looked up, so the dry run has not tried the rest.
             yield from _import(client, part, ids_now)
             continue
+        # Create the whole chains that come before the chain of the refused event.
         chain_starts = accumulate(map(len, chains), initial=0)
         accepted = part[: max(start for start in chain_starts if start <= position)]
         if accepted:
@@ -109,14 +119,16 @@ def _first_refusal(client: Client, events: list[Any]) -> tuple[int, Outcome[Resu
     open_chain = [replace(event, flags=event.flags | LINKED) for event in events]
     *tried, _ = _create(client, open_chain)
     for position, outcome in enumerate(tried):
+        # `linked_event_failed` only means that the event was rolled back with the chain.
         if outcome.result.wire_name != "linked_event_failed":
             return position, outcome
     return None
 
 
 def _create(client: Client, batch: list[Any]) -> Sequence[Outcome[Any]]:
+    """Send a batch whose events all have one type, and return their outcomes."""
     if isinstance(batch[0], TransactionSettlement):
-        return [transact(client, one, sent_before=True) for one in batch]
+        return [transact(client, settlement, sent_before=True) for settlement in batch]
     if isinstance(batch[0], Account):
         return client.create_accounts(batch, sent_before=True)
     if isinstance(batch[0], Transfer):
@@ -130,9 +142,9 @@ def batches(events: Iterable[Some]) -> list[list[Some]]:
     Raises ConfigError if a linked chain mixes types or is too long.
     """
     planned: list[list[Some]] = []
-    for _, alike in groupby(_chains(events), lambda chain: (type(chain[0]), is_imported(chain[0]))):
+    for _, chains_of_one_kind in groupby(_chains(events), lambda chain: (type(chain[0]), is_imported(chain[0]))):
         planned.append([])
-        for chain in alike:
+        for chain in chains_of_one_kind:
             if planned[-1] and len(planned[-1]) + len(chain) > BATCH_EVENTS:
                 planned.append([])
             planned[-1] += chain

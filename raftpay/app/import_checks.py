@@ -1,5 +1,8 @@
 """Checks a list of imported events before any is sent, because an import that has begun cannot be corrected.
 
+An *imported* event is an account or transfer from another system, which keeps its original timestamp. The ledger takes
+it only if it is later than what the ledger has already. bulk_sender.py calls `check_import`, which requires:
+
 1. Imported accounts, and likewise imported transfers, are in the order of their timestamps.
 2. An event that is in the ledger already has the same timestamp there. The ledger itself would just answer `exists`.
 3. Both accounts of a new transfer are older than the transfer. They are in the ledger, or earlier in the list.
@@ -24,6 +27,7 @@ Record = TypeVar("Record")
 
 # The ids in one lookup. Even records with the largest metadata then fit into a reply.
 _LOOKUP_IDS_MAX: Final = 500
+# An error message lists at most this many accounts.
 _NAMED_ACCOUNTS_MAX: Final = 10
 # A present-day time in seconds, milliseconds or microseconds falls into January 1970 if it is read as nanoseconds.
 _END_OF_1970_NS: Final = 365 * 86_400 * 10**9
@@ -37,6 +41,7 @@ class StoredTimes:
     transfers: dict[str, int]
 
     def of(self, event: Account | Transfer) -> int | None:
+        """Return the timestamp that the event has in the ledger, or None if it is not there."""
         return (self.accounts if isinstance(event, Account) else self.transfers).get(event.id)
 
 
@@ -47,7 +52,11 @@ def is_imported(event: Event) -> TypeGuard[Account | Transfer]:
 
 
 def check_import(client: Client, events: Sequence[Event], warn: Callable[[str], None]) -> StoredTimes:
-    """Raise ConfigError if the events break one of the three rules, or ClientError if the ledger cannot be read."""
+    """Check the three rules, and return the timestamps of the events that are in the ledger already.
+
+    Raises ConfigError if the events break a rule, or ClientError if the ledger cannot be read. What is only suspicious
+    is passed to `warn`.
+    """
     _check_order(event for event in events if isinstance(event, Account))
     _check_order(event for event in events if not isinstance(event, Account))
     imported = [event for event in events if is_imported(event)]
@@ -59,6 +68,7 @@ def check_import(client: Client, events: Sequence[Event], warn: Callable[[str], 
 
 
 def _check_order(events: Iterable[Event]) -> None:
+    """Check rule 1: each imported event may follow only an imported one with an earlier timestamp."""
     for before, event in pairwise(events):
         if not is_imported(event):
             continue
@@ -83,7 +93,7 @@ def _check_order(events: Iterable[Event]) -> None:
 def _look_up_times(client: Client, imported: Sequence[Account | Transfer]) -> StoredTimes:
     transfers = [event for event in imported if isinstance(event, Transfer)]
     account_ids = dict.fromkeys(event.id for event in imported if isinstance(event, Account))
-    account_ids |= dict.fromkeys(name for transfer in transfers for name in _named_accounts(transfer))
+    account_ids |= dict.fromkeys(id_ for transfer in transfers for id_ in _named_accounts(transfer))
     account_records = _look_up(client.lookup_accounts, account_ids)
     transfer_records = _look_up(client.lookup_transfers, (transfer.id for transfer in transfers))
     return StoredTimes(
@@ -95,8 +105,8 @@ def _look_up_times(client: Client, imported: Sequence[Account | Transfer]) -> St
 def _look_up(look_up: Callable[[list[str]], list[Record | None]], ids: Iterable[str]) -> Iterator[Record]:
     """Yield the records of those ids that are in the ledger."""
     remaining = iter(ids)
-    while some := list(islice(remaining, _LOOKUP_IDS_MAX)):
-        yield from filter(None, look_up(some))
+    while chunk := list(islice(remaining, _LOOKUP_IDS_MAX)):
+        yield from filter(None, look_up(chunk))
 
 
 def _named_accounts(transfer: Transfer) -> Iterable[str]:
@@ -109,13 +119,15 @@ def _named_accounts(transfer: Transfer) -> Iterable[str]:
 def _check_stored_times(
     client: Client, imported: Sequence[Account | Transfer], stored: StoredTimes, warn: Callable[[str], None]
 ) -> None:
+    """Check rule 2. Only warn if `raftpay reconcile` may have caused all the differences."""
     differing = [(event, time) for event in imported if (time := stored.of(event)) not in (None, event.timestamp)]
     if not differing:
         return
     lost_after = _time_of_first_loss(client)
     for event, time in differing:
         assert time is not None
-        # `reconcile` gives a lost import the present time if the ledger has a later event. The line is right then.
+        # `raftpay reconcile` gives a lost import the present time if the ledger has a later event. The timestamp in the
+        # list is then correct, although it differs.
         may_be_reconciled = lost_after is not None and time > max(lost_after, event.timestamp)
         if not may_be_reconciled:
             raise ConfigError(
@@ -137,6 +149,7 @@ def _time_of_first_loss(client: Client) -> int | None:
 
 
 def _check_accounts(events: Sequence[Event], stored: StoredTimes) -> None:
+    """Check rule 3, and report all accounts that break it in one error."""
     opened_at = dict(stored.accounts)
     # The first flaw of each account.
     flaws: dict[str, str] = {}
@@ -144,15 +157,15 @@ def _check_accounts(events: Sequence[Event], stored: StoredTimes) -> None:
         if isinstance(event, Account):
             opened_at.setdefault(event.id, event.timestamp)
         elif event.id not in stored.transfers:
-            for name in _named_accounts(event):
-                is_older = name in opened_at and opened_at[name] < event.timestamp
-                if not is_older and name not in flaws:
-                    flaws[name] = _describe_flaw(name, opened_at.get(name), event)
+            for account_id in _named_accounts(event):
+                is_older = account_id in opened_at and opened_at[account_id] < event.timestamp
+                if not is_older and account_id not in flaws:
+                    flaws[account_id] = _describe_flaw(account_id, opened_at.get(account_id), event)
     if not flaws:
         return
-    named = "".join(f"\n  {flaw}" for flaw in islice(flaws.values(), _NAMED_ACCOUNTS_MAX))
+    listed_flaws = "".join(f"\n  {flaw}" for flaw in islice(flaws.values(), _NAMED_ACCOUNTS_MAX))
     raise ConfigError(
-        f"accounts that are missing or too young for their transfers: {len(flaws):,}. Nothing was sent.{named}\n"
+        f"accounts that are missing or too young for their transfers: {len(flaws):,}. Nothing was sent.{listed_flaws}\n"
         "Import each account in an earlier line than its first transfer, and with an earlier timestamp. If the ledger "
         "has that account or a later one already, it cannot take that timestamp: import into a new ledger"
     )
@@ -176,5 +189,6 @@ def _warn_of_1970(new_events: Iterable[Account | Transfer], warn: Callable[[str]
 
 
 def _shown(timestamp: int) -> str:
+    """Format a timestamp for a message: its nanoseconds, and the UTC time if it is in range."""
     is_valid = 0 <= timestamp <= TIME_MAX
     return f"{timestamp} ({utc_text(timestamp)} UTC)" if is_valid else str(timestamp)

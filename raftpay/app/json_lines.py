@@ -1,7 +1,9 @@
 """Reads and writes transactions, transfers and accounts as JSON Lines, which can express more than a CSV file.
 
 `raftpay transaction load` reads this format, and `raftpay reconcile` writes it. Each line is an object with a single
-key that names the kind of event.
+key that names the kind of event, and whose value has the event's fields. For example:
+
+    {"transfer": {"id": "t1", "debit_account": "ann", "credit_account": "bob", "amount_minor": 1234}}
 """
 
 import json
@@ -19,9 +21,10 @@ from raftpay.errors import ConfigError, Rejected
 from raftpay.ledger import Account, AccountFlag, Condition, Transaction, Transfer, TransferFlag
 
 _KINDS: Final[dict[str, type[Event]]] = {"transaction": Transaction, "transfer": Transfer, "account": Account}
-_LISTS: Final[dict[str, type[Struct]]] = {"legs": Transfer, "conditions": Condition}
+# The fields of a transaction that are lists, and the type of their items.
+_ITEM_TYPES: Final[dict[str, type[Struct]]] = {"legs": Transfer, "conditions": Condition}
 # In JSON, the name of each amount field gets the suffix "_minor", because a bare 1234 could mean 1234.00 or 12.34.
-_NAMES: Final = {name: f"{name}_minor" for name in ("amount", "overdraft_limit", "balance_min", "balance_max")}
+_JSON_KEYS: Final = {name: f"{name}_minor" for name in ("amount", "overdraft_limit", "balance_min", "balance_max")}
 
 
 def _name_of(kind: type[Struct]) -> str:
@@ -35,20 +38,20 @@ def _name_of(kind: type[Struct]) -> str:
 
 def line_of(event: Event) -> str:
     """Encode an event as one line of JSON, without the line break."""
-    return msgspec.json.encode({_name_of(type(event)): _written(event)}).decode()
+    return msgspec.json.encode({_name_of(type(event)): _to_json_object(event)}).decode()
 
 
 def event_in(line: str) -> Event:
     """Parse one line of JSON into an event. Raises ConfigError if the line is invalid."""
     try:
-        found = msgspec.json.decode(line, type=dict[str, dict[str, Any]])
-        _check_keys(line)
-        if len(found) != 1 or (kind := next(iter(found))) not in _KINDS:
-            raise ValueError(f"found the keys {list(found)}, expected one of {', '.join(_KINDS)}")
-        if not found[kind].get("id"):
+        document = msgspec.json.decode(line, type=dict[str, dict[str, Any]])
+        _check_keys(line)  # msgspec accepts duplicate keys.
+        if len(document) != 1 or (kind := next(iter(document))) not in _KINDS:
+            raise ValueError(f"found the keys {list(document)}, expected one of {', '.join(_KINDS)}")
+        if not document[kind].get("id"):
             raise ValueError(f"the {kind} has no id, so running the file again would make it again")
-        is_settlement = kind == "transaction" and any(found[kind].get(key) is not None for key in ("posts", "voids"))
-        event: Event = _read(TransactionSettlement if is_settlement else _KINDS[kind], found[kind])
+        is_settlement = kind == "transaction" and any(document[kind].get(key) is not None for key in ("posts", "voids"))
+        event: Event = _from_json_object(TransactionSettlement if is_settlement else _KINDS[kind], document[kind])
     except (ValueError, RecursionError, Rejected) as error:
         raise ConfigError(str(error)) from error
     return event
@@ -68,51 +71,54 @@ def _flag_kind(kind: type[Struct]) -> type[AccountFlag | TransferFlag]:
     return AccountFlag if kind is Account else TransferFlag
 
 
-def _written(event: Struct) -> dict[str, object]:
+def _to_json_object(event: Struct) -> dict[str, object]:
+    """Convert an event, leg or condition to a dict for JSON. Empty and zero fields are left out."""
     fields: dict[str, object] = {}
     for name, value in msgspec.structs.asdict(event).items():
         if name == "flags" and value:
             fields[name] = names_of(_flag_kind(type(event)), value)
-        elif name in _LISTS and value:
-            fields[name] = [*map(_written, value)]
+        elif name in _ITEM_TYPES and value:
+            fields[name] = [*map(_to_json_object, value)]
+        # These three are kept if they are 0, because their default is None, which means something else.
         elif value or (value == 0 and name in ("amount", "balance_min", "balance_max")):
-            fields[_NAMES.get(name, name)] = value
+            fields[_JSON_KEYS.get(name, name)] = value
     return fields
 
 
 @cache
-def _keys(kind: type[Struct]) -> dict[str, msgspec.structs.FieldInfo]:
+def _fields_by_key(kind: type[Struct]) -> dict[str, msgspec.structs.FieldInfo]:
     """Return the field that each JSON key of this kind of event stands for."""
-    known = {_NAMES.get(field.name, field.name): field for field in msgspec.structs.fields(kind)}
+    known = {_JSON_KEYS.get(field.name, field.name): field for field in msgspec.structs.fields(kind)}
     if kind is Transaction:
         # A Transaction has no such field, but a line may give one value date for all its legs.
-        known["value_date"] = _keys(Transfer)["value_date"]
+        known["value_date"] = _fields_by_key(Transfer)["value_date"]
     return known
 
 
 @cache
-def _nullable(kind: type[Struct]) -> set[str]:
+def _nullable_keys(kind: type[Struct]) -> set[str]:
     """Return the JSON keys that may be null, which means "not given".
 
     A Transaction and a TransactionSettlement share one JSON form, so each accepts the other's keys if they are null.
     """
     return (
-        {*_keys(Transaction), *_keys(TransactionSettlement)}
+        {*_fields_by_key(Transaction), *_fields_by_key(TransactionSettlement)}
         if kind in (Transaction, TransactionSettlement)
-        else set(_keys(kind))
+        else set(_fields_by_key(kind))
     )
 
 
-def _read(kind: type[Struct], given: dict[str, Any]) -> Any:
-    known = _keys(kind)
+def _from_json_object(kind: type[Struct], given: dict[str, Any]) -> Any:
+    """Build an event, leg or condition of the type `kind` from its JSON object. Raises ValueError or Rejected."""
+    known = _fields_by_key(kind)
     fields: dict[str, object] = {}
     for key, value in given.items():
-        if value is None and key in _nullable(kind):
+        if value is None and key in _nullable_keys(kind):
             continue
         if key not in known:
             raise ValueError(f"found {key!r} in {_name_of(kind)}, expected {', '.join(known)}")
         try:
-            fields[known[key].name] = _value(kind, key, value, known[key].type)
+            fields[known[key].name] = _parse_value(kind, key, value, known[key].type)
         except ValueError as error:
             raise ValueError(f"{key}: {error}") from error
     if kind is Transfer:
@@ -125,9 +131,10 @@ def _read(kind: type[Struct], given: dict[str, Any]) -> Any:
     return account_of(fields, is_from_file=True) if kind is Account else kind(**fields)
 
 
-def _value(kind: type[Struct], key: str, value: object, expected: Any) -> object:
-    if key in _LISTS:
-        return [_read(_LISTS[key], item) for item in msgspec.convert(value, list[dict[str, Any]])]
+def _parse_value(kind: type[Struct], key: str, value: object, expected: Any) -> object:
+    """Check and convert the value of one key to the type `expected`. Flags stay a set of names."""
+    if key in _ITEM_TYPES:
+        return [_from_json_object(_ITEM_TYPES[key], item) for item in msgspec.convert(value, list[dict[str, Any]])]
     if key != "flags":
         return msgspec.convert(value, expected)
     names = set(msgspec.convert(value, list[str]))

@@ -1,6 +1,8 @@
 """Interprets the `from` and `to` of a report, and decides whether the report's figures are final.
 
-Giving the end of one period as the start of the next leaves no gap and no overlap.
+Giving the end of one period as the start of the next leaves no gap and no overlap. A report goes either by
+*booking time*, when the ledger recorded a transfer, or by *value date*, the day on which the transfer counts, which may
+be earlier. An operator *closes* days for accounting, after which no new transfer can have its value date in them.
 
 Figures are final if they cover only closed days. Days are closed by value date, in the ledger's own time zone. Callers
 must read the last closed day first and the figures second. In the other order, a period could be closed between the two
@@ -42,8 +44,8 @@ class Period:
         """
         if begin is None and end is None:
             return cls()
-        first = 0 if begin is None else in_range(_read(begin, "from").start)
-        last = TIME_MAX if end is None else in_range(_read(end, "to").end - 1)
+        first = 0 if begin is None else in_range(_parse_time_range(begin, "from").start)
+        last = TIME_MAX if end is None else in_range(_parse_time_range(end, "to").end - 1)
         # If only one bound is given, both take its zone.
         given = [text for text in (begin, end) if text]
         return cls(first, last, (zone_of(given[0]), zone_of(given[-1])))
@@ -64,11 +66,12 @@ class Period:
 
         A transfer without a value date shows its booking day if this period is by value date or has a UTC offset.
         """
-        own = str(transfer.value_date) if transfer.value_date else None
+        explicit = str(transfer.value_date) if transfer.value_date else None
         if not self.days and not self.offset_minutes:
-            return own
+            return explicit
         booked = str(date_of(Calendar(self.offset_minutes).day_of(transfer.timestamp)))
-        return min(own or booked, booked)
+        # A transfer never counts for a day after its booking, as in Calendar.value_day. ISO dates sort as text.
+        return min(explicit or booked, booked)
 
     def local(self, time: int) -> str:
         """Format a time as ISO 8601, in the time zone of whichever end of the period is nearer.
@@ -77,13 +80,14 @@ class Period:
         """
         first_zone, last_zone = self.zones
         is_nearer_last = self.last - time < time - self.first
-        at = datetime.fromtimestamp(time // 10**9, last_zone if is_nearer_last else first_zone)
-        return at.isoformat().replace("+00:00", "Z")
+        moment = datetime.fromtimestamp(time // 10**9, last_zone if is_nearer_last else first_zone)
+        return moment.isoformat().replace("+00:00", "Z")
 
 
 def as_of(text: str) -> int:
     """Parse the time at which to read a balance. A plain date means the end of that day. Raises Rejected."""
-    start, end = _read(text, "at")
+    start, end = _parse_time_range(text, "at")
+    # For a date, this is its last nanosecond. For an instant, `start` and `end` are equal, and it is that instant.
     return in_range(max(start, end - 1))
 
 
@@ -96,16 +100,18 @@ def sums_as_of(query: BalancesQuery, at: str | None, *, by_value: bool) -> Balan
 
 def day_of(text: str, name: str) -> date:
     """Parse a plain date. Raises Rejected if the text also has a time of day or a time zone."""
-    start, end = _read(text, name)
+    start, end = _parse_time_range(text, name)
     # A plain date parses as a range of 24 hours. The exception is 9999-12-31, which often stands for "no end".
     is_day = end - start == 86_400 * 10**9 or text == str(date.max)
+    # `zone_of` gives UTC both for no zone and for an explicit UTC, so the pattern looks for the latter.
     if not is_day or zone_of(text) is not UTC or re.search(r"([Zz]|UTC|[+-]00:?(00)?)\s*$", text):
         complaint = f"found {text!r}, expected a date such as 2026-01-31, without a time or a zone"
         raise Rejected(f"{name}: {complaint}", field=name)
     return date(1970, 1, 1) + timedelta(seconds=start // 10**9)
 
 
-def _read(text: str, name: str) -> TimeRange:
+def _parse_time_range(text: str, name: str) -> TimeRange:
+    """Parse a date or time into the range that it covers. Raises Rejected, which names the parameter `name`."""
     try:
         return parse_time(text)
     except ValueError as error:
@@ -125,17 +131,19 @@ class Finality(NamedTuple):
 
 
 def statement_finality(lock: PeriodLock, period: Period) -> Finality:
-    return _by_value(lock, period.days[1]) if period.days else _by_booking(lock, period.last)
+    """Return whether a statement is final. `lock` has the last closed day."""
+    return _finality_by_value(lock, period.days[1]) if period.days else _finality_by_booking(lock, period.last)
 
 
 def sums_finality(lock: PeriodLock, query: BalancesQuery) -> Finality:
-    found = _by_value(lock, query.value_date) if query.value_date else _by_booking(lock, query.at)
-    if found.is_final and query.position:
+    """Return whether sums of balances are final. `query.position` pins them to an earlier state of the ledger."""
+    finality = _finality_by_value(lock, query.value_date) if query.value_date else _finality_by_booking(lock, query.at)
+    if finality.is_final and query.position:
         return Finality(notice="Not final: the given position may be from before the period was closed.")
-    return found
+    return finality
 
 
-def _by_value(lock: PeriodLock, last_day: date | None) -> Finality:
+def _finality_by_value(lock: PeriodLock, last_day: date | None) -> Finality:
     if last_day is None:
         return Finality()
     if lock.closed_through and last_day <= lock.closed_through:
@@ -143,8 +151,8 @@ def _by_value(lock: PeriodLock, last_day: date | None) -> Finality:
     return Finality(notice=f"Not final: {last_day} is not closed, so later transfers can still change these figures.")
 
 
-def _by_booking(lock: PeriodLock, last_ns: int) -> Finality:
-    if last_ns == TIME_MAX:
+def _finality_by_booking(lock: PeriodLock, last_ns: int) -> Finality:
+    if last_ns == TIME_MAX:  # The report has no end.
         return Finality()
     notice = "Not final: these figures go by booking time, and a period is closed by value date."
     calendar = Calendar(lock.offset_minutes)

@@ -1,5 +1,8 @@
 """Builds accounts, transfers and transactions from a request's fields, applying all defaults and implied flags.
 
+The gateway, the command line and the readers of payment files each parse their own syntax into a dict of fields, and
+call these functions. An *event* here is anything that can be sent to the ledger, not an entry of the change feed.
+
 The fields have the same names as in the event. Flags are given by name, and amounts in minor units, as numbers or
 strings of digits. A field that is missing, None or UNSET counts as not given.
 """
@@ -21,6 +24,7 @@ class TransactionSettlement(Struct, frozen=True):
     """A request to post or void all open holds of a transaction. The client finds those holds before it sends."""
 
     id: str
+    # The id of the transaction whose holds are to be posted (captured) or voided. Exactly one of the two is not "".
     posts: str = ""
     voids: str = ""
     metadata: dict[str, str] | None = None
@@ -40,14 +44,14 @@ Event = Account | Transfer | Transaction | TransactionSettlement
 def account_of(fields: Fields, *, is_from_file: bool = False) -> Account:
     """Build an Account. An overdraft limit, even of 0, implies the flag DEBITS_MUST_NOT_EXCEED_CREDITS.
 
-    There is one exception. In a file, a limit of 0 is ignored for an account with CREDITS_MUST_NOT_EXCEED_DEBITS,
-    because a CSV column often has a value in every row.
+    There is one exception. With `is_from_file`, a limit of 0 is ignored for an account that has
+    CREDITS_MUST_NOT_EXCEED_DEBITS, because a CSV column often has a value in every row.
     """
     get = fields.get
-    limit = _number(fields.get("overdraft_limit"))
-    flags = _bits(AccountFlag, get("flags", ()))
-    is_filler = limit == 0 and is_from_file and flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
-    if limit is not None and not is_filler:
+    limit = _optional_int(fields.get("overdraft_limit"))
+    flags = _flag_bits(AccountFlag, get("flags", ()))
+    is_limit_ignored = limit == 0 and is_from_file and flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
+    if limit is not None and not is_limit_ignored:
         flags |= AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS.value
     code = int(get("code") or 0)
     reference = get("reference") or ""
@@ -64,12 +68,12 @@ def transfer_of(fields: Fields, kind: int = 0) -> Transfer:
     get = fields.get
     flags = int(kind)
     if flag_names := get("flags"):
-        flags |= _bits(TransferFlag, flag_names)
+        flags |= _flag_bits(TransferFlag, flag_names)
     return Transfer(
         get("id") or "",
         get("debit_account") or "",
         get("credit_account") or "",
-        _number(get("amount")),
+        _optional_int(get("amount")),
         int(get("code") or 0),
         flags,
         get("reference") or "",
@@ -103,9 +107,10 @@ def _with_value_date(legs: list[Transfer], day: date) -> list[Transfer]:
     return dated
 
 
-def _number(value: Any) -> int | None:
+def _optional_int(value: Any) -> int | None:
     return None if value is None or value is UNSET else int(value)
 
 
-def _bits(kind: type[AccountFlag | TransferFlag], names: Collection[str]) -> int:
+def _flag_bits(kind: type[AccountFlag | TransferFlag], names: Collection[str]) -> int:
+    """Combine flag names into a bit mask. The set keeps a repeated name from being added twice."""
     return sum({kind[name.upper()].value for name in names}) if names else 0

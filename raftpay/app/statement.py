@@ -4,6 +4,10 @@ A line is a transfer that moved money. Holds and voids are left out, and so are 
 that closes an account. The closing balance is read first, and transfers that arrive after it are not included. Only one
 page is in memory at a time. This module also checks that the lines add up from the opening to the closing balance,
 which is a real check because the ledger stores balances and amounts separately.
+
+A statement goes either by booking time or, if `period.days` is set, by *value date*: the day on which a transfer
+counts, which may be before it was booked. The command line uses Statement, and the gateway and the camt.053 export use
+AsyncStatement.
 """
 
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -32,7 +36,8 @@ from raftpay.ledger.flags import PENDING, POST, REVERSAL, VOID
 PAGE_TRANSFERS: Final = 250
 _HOLD_OR_VOID: Final = PENDING | VOID
 _KINDS: Final = {POST: "post", REVERSAL: "reversal"}
-_NOTHING_YET: Final = BalanceRecord(0, 0, 0, 0, 0)
+# The balances of an account that had no bookings yet.
+_ZERO_BALANCES: Final = BalanceRecord(0, 0, 0, 0, 0)
 
 
 class StatementSource(Protocol):
@@ -55,10 +60,12 @@ class StatementLine:
 
     @property
     def change(self) -> int:
+        """The signed amount by which this line changes the balance."""
         return -self.transfer.amount if self.is_debit else self.transfer.amount
 
     @property
     def kind(self) -> str:
+        """ "post" for the capture of a hold, "reversal" for a refund, or "" for a plain transfer."""
         return next((kind for flag, kind in _KINDS.items() if self.transfer.flags & flag), "")
 
     @property
@@ -105,13 +112,13 @@ class StatementState:
         self.account = account
         self.period = period
         self.position = position
-        self.closing = closing or _NOTHING_YET
+        self.closing = closing or _ZERO_BALANCES
         # If nothing was booked in the period, open with the closing balance. `opening` was read later, so it could
         # include newer transfers.
         if self.closing.timestamp < period.first:
             self.opening = self.closing
         else:
-            self.opening = opening or _NOTHING_YET
+            self.opening = opening or _ZERO_BALANCES
         self.debits = 0
         self.credits = 0
         self.line_count = 0
@@ -122,7 +129,8 @@ class StatementState:
             else AccountQuery(account.id, period.first, self.closing.timestamp, limit=PAGE_TRANSFERS)
         )
 
-    def _lines(self, page: Page[TransferRecord]) -> list[StatementLine]:
+    def _consume_page(self, page: Page[TransferRecord]) -> list[StatementLine]:
+        """Return a page's lines, add them to the totals, and prepare the query for the next page."""
         lines = [*lines_of(self.account.id, page, self.opening.balance + self.credits - self.debits)]
         self.debits += sum(line.transfer.amount for line in lines if line.is_debit)
         self.credits += sum(line.transfer.amount for line in lines if not line.is_debit)
@@ -150,7 +158,8 @@ def _opening_query(account: AccountRecord, period: Period, position: str) -> Bal
     return BalancesQuery(account_id=account.id, value_date=period.days[0] - timedelta(1), position=position)
 
 
-def _balances(sheet: BalanceSheet, time: int) -> BalanceRecord:
+def _balances_in(sheet: BalanceSheet, time: int) -> BalanceRecord:
+    """Convert one account's sums by value date to a BalanceRecord, dated `time` or the sheet's earlier time."""
     timestamp = min(time, sheet.time)
     if not sheet.items:
         return BalanceRecord(timestamp, 0, 0, 0, 0)
@@ -168,10 +177,10 @@ class Statement(StatementState):
         if period.days:
             assert isinstance(source, Client)
             sheet = source.balances(_closing_query(account, period))
-            closing = _balances(sheet, period.last)
+            closing = _balances_in(sheet, period.last)
             position = sheet.position
-            if period.first:
-                opening = _balances(source.balances(_opening_query(account, period, position)), period.first - 1)
+            if period.first:  # A period that has no start opens with zero balances.
+                opening = _balances_in(source.balances(_opening_query(account, period, position)), period.first - 1)
         else:
             closing = source.balance_at(account.id, period.last)
             opening = source.balance_at(account.id, period.first - 1) if period.first else None
@@ -186,27 +195,30 @@ class Statement(StatementState):
                 page = self._source.value_transfers(query)
             else:
                 page = self._source.account_transfers(query)
-            if lines := self._lines(page):
+            if lines := self._consume_page(page):
                 yield lines
 
 
 class AsyncStatement(StatementState):
     """Reads one account statement with an AsyncClient. Create it with `AsyncStatement.open`."""
 
-    # `open` sets this. The constructor is public and takes no client.
+    # `open` sets this. It is no parameter of the constructor, whose signature is public and must not change.
     _client: AsyncClient
 
     @classmethod
     async def open(cls, client: AsyncClient, account: AccountRecord, period: Period) -> Self:
+        """Read the closing and then the opening balance, and return a statement whose pages can be iterated once."""
         closing: BalanceRecord | None
         opening = None
         position = ""
         if period.days:
             sheet = await client.balances(_closing_query(account, period))
-            closing = _balances(sheet, period.last)
+            closing = _balances_in(sheet, period.last)
             position = sheet.position
             if period.first:
-                opening = _balances(await client.balances(_opening_query(account, period, position)), period.first - 1)
+                opening = _balances_in(
+                    await client.balances(_opening_query(account, period, position)), period.first - 1
+                )
         else:
             closing = await client.balance_at(account.id, period.last)
             opening = await client.balance_at(account.id, period.first - 1) if period.first else None
@@ -219,7 +231,7 @@ class AsyncStatement(StatementState):
         client = self._client
         while query := self._query:
             page = client.value_transfers(query) if isinstance(query, ValueQuery) else client.account_transfers(query)
-            if lines := self._lines(await page):
+            if lines := self._consume_page(await page):
                 yield lines
 
     def check_total(self) -> None:

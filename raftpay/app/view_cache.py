@@ -2,6 +2,9 @@
 
 One cache has the number of decimal places of each custom currency; those of ISO 4217 currencies are built in. The other
 has the JSON of recent events, so that each event is encoded once for all readers in a process.
+
+A *view* is the JSON form of a record (views.py). `Units` maps each custom currency to its decimal places, and `FIXED`
+is the set of the built-in currencies.
 """
 
 import time
@@ -23,22 +26,23 @@ View = TypeVar("View")
 # A currency's decimal places are cached only this long, because an operator or a restore can change them at any time.
 _AGE_S_MAX: Final = 1.0
 # For each client, the cached decimal places of custom currencies, and the time at which that cache was started.
-_known: Final[WeakKeyDictionary[AsyncClient, tuple[float, Units]]] = WeakKeyDictionary()
+_units_by_client: Final[WeakKeyDictionary[AsyncClient, tuple[float, Units]]] = WeakKeyDictionary()
 
 
 async def units_for(client: AsyncClient, currencies: Iterable[str]) -> Units:
     """Return the decimal places of these currencies, asking the cluster only on a cache miss. Raises ClientError."""
-    own = set(filter(None, currencies)) - FIXED
-    if not own:
+    custom = set(filter(None, currencies)) - FIXED
+    if not custom:
         return NO_UNITS
     now = time.monotonic()
-    since, units = _known.get(client, (now, NO_UNITS))
+    since, units = _units_by_client.get(client, (now, NO_UNITS))
     if now - since >= _AGE_S_MAX:
         since = now
         units = NO_UNITS
-    if not own <= units.keys():
-        units = dict.fromkeys((*units, *own), 0) | await client.units()
-        _known[client] = since, units
+    if not custom <= units.keys():
+        # A currency whose decimals are not recorded gets 0. That is cached too, so that it causes no further request.
+        units = dict.fromkeys((*units, *custom), 0) | await client.units()
+        _units_by_client[client] = since, units
     return units
 
 
@@ -81,23 +85,24 @@ class ChangeEncoder:
     """
 
     def __init__(self) -> None:
-        self._new: dict[str, tuple[Change, Units, bytes]] = {}
-        self._old = self._new.copy()
+        # The two generations. Each maps a cursor to the event, the units with which it was encoded, and its JSON.
+        self._newer: dict[str, tuple[Change, Units, bytes]] = {}
+        self._older = self._newer.copy()
         self._size_bytes = 0
 
     async def encode(self, client: AsyncClient, changes: Sequence[Change]) -> list[bytes]:
         """Return each event as JSON. `client` is used to look up currencies' decimal places. Raises ClientError."""
-        return await views_of(client, self._body, changes)
+        return await views_of(client, self._encode_change, changes)
 
-    def _body(self, change: Change, units: Units) -> bytes:
-        known = self._new.get(change.cursor) or self._old.get(change.cursor)
-        if known is not None and known[0] == change and known[1] == units:
-            return known[2]
+    def _encode_change(self, change: Change, units: Units) -> bytes:
+        cached = self._newer.get(change.cursor) or self._older.get(change.cursor)
+        if cached is not None and cached[0] == change and cached[1] == units:
+            return cached[2]
         if self._size_bytes > KEPT_BYTES_MAX:
-            self._old = self._new
-            self._new = {}
+            self._older = self._newer
+            self._newer = {}
             self._size_bytes = 0
         body = _encode(ChangeView.of(change, units))
-        self._new[change.cursor] = change, units, body
+        self._newer[change.cursor] = change, units, body
         self._size_bytes += len(body)
         return body

@@ -1,4 +1,12 @@
-"""The JSON form of the ledger's records, which the HTTP API returns and the relay sends."""
+"""The JSON form of the ledger's records, which the HTTP API returns and the relay sends.
+
+Each `...View` struct is the JSON shape of one kind of record, and its method `of` converts the record. Amounts become
+strings of minor units, such as cents, and flags become names. A field that is UNSET is left out. `units` has the
+decimal places of custom currencies, which view_cache.py fetches.
+
+The structs' docstrings and `Meta` descriptions are published in the OpenAPI document. The arguments in each `of` follow
+the order of the struct's fields.
+"""
 
 from collections.abc import Callable
 from datetime import date
@@ -22,6 +30,7 @@ from raftpay.ledger.records import AccountStatus, PendingStatus
 from raftpay.ledger.system_rows import is_successor
 from raftpay.money.units import NO_UNITS, Units, decimals_of
 
+# A transfer with any of these flags belongs to a hold: it places, posts (captures) or voids one.
 _OF_HOLDS: Final = PENDING | POST | VOID
 _encode: Final = json.Encoder().encode
 _timestamp_of: Final = native.json_text.timestamp_of if native.IS_COMPILED else times.timestamp_of
@@ -35,6 +44,7 @@ By = Annotated[str, Meta(description="The name in the caller's token or certific
 
 @lru_cache(maxsize=1024)
 def names_of(kind: type[AccountFlag | TransferFlag], bits: int) -> tuple[str, ...]:
+    """Return the lower-case names of the flags that are set in `bits`."""
     return tuple(name.lower() for name, flag in kind.__members__.items() if bits & flag)
 
 
@@ -60,6 +70,7 @@ class BalanceView(Struct, gc=False):
 def _balances(
     record: AccountRecord | BalanceRecord, currency: str, units: Units
 ) -> tuple[str, str, str, str, str, str, int]:
+    """Return the values of the fields of BalanceView, in order. AccountView has the same fields after its id."""
     return (
         str(record.credits_posted - record.debits_posted),
         str(record.debits_pending),
@@ -146,6 +157,7 @@ class TransferView(Struct, gc=False):
     def of(cls, record: TransferRecord, units: Units = NO_UNITS) -> Self:
         flags = record.flags
         is_of_hold = flags & _OF_HOLDS
+        # A successor is the transfer with which the ledger continues a hold after an adjustment or a partial capture.
         has_hold_total = is_of_hold and (flags & ADJUST or is_successor(flags))
         return cls(
             record.id,
@@ -178,7 +190,8 @@ def _transfer_json(record: TransferRecord, units: Units) -> bytes:
     return _encode(TransferView.of(record, units))
 
 
-# This function returns the JSON of a record's TransferView.
+# This function returns the JSON of a record's TransferView. The compiled version writes the same bytes without building
+# the view.
 transfer_json: Final[Callable[[TransferRecord, Units], bytes]] = (
     native.json_text.TransferEncoder(
         _transfer_json,
@@ -245,7 +258,10 @@ class ChangeView(Struct, omit_defaults=True, gc=False):
     def of(cls, change: Change, units: Units = NO_UNITS) -> Self:
         record = change.transfer or change.account
         currency = record.currency if record else ""
-        balances = {account: BalanceView.of(after, currency, units) for account, after in change.balances.items()}
+        balances = {
+            account: BalanceView.of(balances_after, currency, units)
+            for account, balances_after in change.balances.items()
+        }
         # For a transaction, use the balances of its TransactionView, which knows each account's own currency.
         transaction = TransactionView.of(change.transaction, units) if change.transaction else None
         return cls(

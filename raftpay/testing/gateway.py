@@ -35,28 +35,29 @@ class GatewayServer:
         self.config_path = self._cluster.config_path
 
     def __enter__(self) -> Self:
-        with contextlib.ExitStack() as opened:
-            opened.callback(self._cluster.kill_all)
+        # Each step registers its cleanup. If a later step fails, they run at once, and otherwise in `__exit__`.
+        with contextlib.ExitStack() as cleanups:
+            cleanups.callback(self._cluster.kill_all)
             self._cluster.start()
             self._cluster.wait_ready()
             self._loop = asyncio.new_event_loop()
-            opened.callback(self._loop.close)
+            cleanups.callback(self._loop.close)
             thread = threading.Thread(target=self._loop.run_forever, name="raftpay-gateway", daemon=True)
             thread.start()
-            opened.callback(thread.join)
-            opened.callback(self._loop.call_soon_threadsafe, self._loop.stop)
+            cleanups.callback(thread.join)
+            cleanups.callback(self._loop.call_soon_threadsafe, self._loop.stop)
             self._run(self._start())
-            opened.callback(lambda: self._run(self._stop()))
+            cleanups.callback(lambda: self._run(self._stop()))
             self.url = self._cluster.gateway_url
             self.addresses = self._cluster.addresses
             self.webhook_secret = webhook_secret(self._cluster.directory)
-            self._opened = opened.pop_all()
+            self._cleanups = cleanups.pop_all()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._opened.close()
+        self._cleanups.close()
 
     def send_webhooks_to(self, url: str) -> None:
         """Send the ledger's events to your receiver, from the first one on. raftpay's own events are left out."""
@@ -66,11 +67,12 @@ class GatewayServer:
         self._loop.call_soon_threadsafe(self._relay.start)
 
     def _run(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine in the gateway's thread, and wait for it."""
         asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     async def _start(self) -> None:
         self._gateway = LocalGateway(self._cluster, port=None, lineage=0)
-        self._gateway.start([])
+        self._gateway.start([])  # It has no extra routes.
 
     async def _stop(self) -> None:
         if self._relay is not None:

@@ -1,6 +1,9 @@
 """InMemoryLedger, which answers a client's requests as a node does, but has no log, no disk and no peers.
 
 It decodes, checks, applies and answers with the node's own code, so it has no rules of its own that could differ.
+
+Applications use it in their tests, through the clients in clients.py. Their transport calls `_begin` with each request.
+A test can move the clock, and can order the next write to fail in the ways in which a real one can.
 """
 
 import secrets
@@ -57,9 +60,11 @@ class InMemoryLedger:
         self._offset_ns = 0 if now is None else to_nanoseconds(now)
         if not 0 <= self._offset_ns <= _CLOCK_MAX:
             raise invalid("now", f"found {now}, expected a time between the years 1970 and 2262")
+        # The failures that the test has asked for. Each write takes the first one.
         self._failures: deque[_Failure] = deque()
         # The id is random, as a cluster's is, so that another ledger's cursor is noticed.
         self._bootstrap_id = secrets.randbits(47) + 1
+        # The number of commands applied. It stands in for the index of the last log entry.
         self._command_count = 0
 
     @property
@@ -92,6 +97,7 @@ class InMemoryLedger:
         with self._lock:
             try:
                 request = read()
+                # There is no timer, so expire the holds that are due now, by applying empty commands.
                 while (due_ns := self._ledger.next_expiry) is not None and due_ns <= self._now_ns():
                     self._apply([])
                 self._handle(call, operation, request)
@@ -100,8 +106,8 @@ class InMemoryLedger:
             except ProtocolError as error:
                 call.refuse(INVALID, str(error))
 
-    # Carry out one decoded request. `request` is Any because its type depends on the operation.
     def _handle(self, call: Call, operation: Operation[Any, Any], request: Any) -> None:
+        """Carry out one decoded request. `request` is Any because its type depends on the operation."""
         if isinstance(request, CheckedRequest):
             self._write(call, request, is_action=False)
         elif isinstance(request, ActionRequest):
@@ -120,7 +126,13 @@ class InMemoryLedger:
             call.refuse(UNSUPPORTED, "an in-memory ledger has no nodes and no tokens. Use the fixture raftpay_cluster")
 
     def _write(self, call: Call, request: CheckedRequest, *, is_action: bool) -> None:
-        # A part of a long list must not take effect after the part before it has failed.
+        """Apply a write and answer it, or fail it as the test has asked.
+
+        `is_action` is False for a batch of accounts, transfers or transactions, and True for a single action such as a
+        freeze.
+        """
+        # A client splits a long list into several requests, and `request.after` names the one before. A part must not
+        # take effect if the part before it has failed.
         earlier = call.connection.last_write
         call.connection.last_write = call
         follows_earlier = earlier is not None and earlier.message_id == request.after and not earlier.is_refused
@@ -136,7 +148,8 @@ class InMemoryLedger:
         (applied,) = self._apply([with_caller(request, LOCAL_CALLER)])
         reply = reply_to(applied, is_action=is_action)
         if isinstance(reply, AppliedTransactions):
-            # The ledger returns no receipt for a transaction that already exists, so look that receipt up.
+            # A receipt has the details of a transaction's outcome. The ledger returns none for a transaction that
+            # already exists, so look that one up. The prefix "" means that the caller may see all accounts.
             receipts = [
                 Raw(receipt) if receipt else run_slices(find_receipts(self._ledger, [id_], ""))[0]
                 for id_, receipt in zip(transaction_ids(request), reply.receipts, strict=True)
@@ -145,9 +158,12 @@ class InMemoryLedger:
         call.answer(reply)
 
     def _query(self, call: Call, answer: QueryFunction, request: Any, size_bytes_max: int | None) -> None:
+        """Run a node's query function to its end, and answer the call with its reply or its error."""
         context = QueryContext(self._command_count, bootstrap_id=self._bootstrap_id)
         try:
+            # This ledger is never restored, so its lineage is always 0.
             reply = answer(self._ledger, context, strip_lineage(request, 0))
+            # A long query is a generator, which a node would run in slices.
             reply = run_slices(reply) if isinstance(reply, Generator) else reply
         except Rejected as error:
             call.refuse(f"{INVALID}/{error.code}", str(error))
@@ -159,6 +175,7 @@ class InMemoryLedger:
             call.answer(reply, size_bytes_max=size_bytes_max)
 
     def _apply(self, requests: list[CheckedRequest]) -> list[Results]:
+        """Apply the requests as one command at the present time, and return the results of each."""
         self._command_count += 1
         return self._ledger.apply(read_command(build_command(self._now_ns(), requests)))
 
