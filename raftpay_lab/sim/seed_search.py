@@ -41,13 +41,15 @@ class SeedTally(msgspec.Struct):
     # The CPU time of the processes that ran the seeds.
     cpu_s: float = 0.0
     counts: RunCounts = msgspec.field(default_factory=RunCounts)
-    # The smallest number of answered requests in any single run.
+    # The smallest number of answered requests in any single run, or `sys.maxsize` before the first run.
     answered_min: int = sys.maxsize
     # The number of runs in which every request was answered.
     fully_answered: int = 0
+    # The longest time that any run took to recover after its last fault.
     recovery_max_s: float = 0.0
     # Counts the faults by kind and by the victim's role, with keys such as "kill leader".
     faults: dict[str, int] = {}
+    # The first FAILURES_KEPT failed runs. `failed` counts all of them.
     failures: list[FailedSeed] = []
 
     def add(self, outcome: SimOutcome) -> None:
@@ -60,6 +62,7 @@ class SeedTally(msgspec.Struct):
                 simulated_s=outcome.simulated_s,
                 counts=outcome.counts,
                 answered_min=outcome.answered,
+                # Besides the planned requests, a run opens the accounts and makes one payment after the faults.
                 fully_answered=int(not plan.has_fleet and outcome.answered >= plan.requests + 2),
                 recovery_max_s=outcome.recovery_s,
                 faults=hits,
@@ -90,7 +93,7 @@ def search(
     """Run the plan `like` once per seed, and pass each outcome to `report`. Stop at the monotonic time `until_s`."""
     tally = SeedTally()
     began_s = time.process_time()
-    with _frozen():
+    with _manual_garbage_collection():
         for seed in seeds:
             outcome = simulate(replace(like, seed=seed))
             tally.add(outcome)
@@ -105,14 +108,14 @@ def search(
 def soak(like: SimPlan, *, seconds: float, jobs: int, report: Callable[[str], None]) -> SeedTally:
     """Run seeds from `like.seed` upwards in `jobs` child processes for `seconds`. Report any crash to `report`."""
     children = []
-    for place in range(jobs):
+    for job_number in range(jobs):
         command = [
             *(
                 sys.executable,
                 "-P",
                 "-m",
                 "raftpay_lab.sim.seed_search",
-                str(like.seed + place),
+                str(like.seed + job_number),
                 str(jobs),
                 str(seconds),
             ),
@@ -131,13 +134,14 @@ def soak(like: SimPlan, *, seconds: float, jobs: int, report: Callable[[str], No
 
 
 def cores() -> int:
+    """Return the number of processor cores that this process may use."""
     if hasattr(os, "sched_getaffinity"):  # macOS lacks `sched_getaffinity`.
         return len(os.sched_getaffinity(0))
     return os.cpu_count() or 1
 
 
 @contextmanager
-def _frozen() -> Iterator[None]:
+def _manual_garbage_collection() -> Iterator[None]:
     """Turn off automatic garbage collection, and freeze existing objects so that collecting after each run is fast."""
     is_collecting = gc.isenabled()
     gc.disable()

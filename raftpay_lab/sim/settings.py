@@ -90,18 +90,22 @@ class SimSettings:
     # The commit options. Their limit on commands in flight varies, so a cut-off leader logs one stale entry or many.
     commit: CommitConfig
     limits: LimitsConfig = field(default_factory=lambda: LIMITS)
-    # The time after which a slow leader hands over, or None for the short one of slow_nodes.py.
+    # The time after which a slow leader hands over, or None for the short STEP_ASIDE_S of slow_nodes.py.
     step_aside_s: float | None = None
 
     @classmethod
     def draw(
         cls, rng: random.Random, scrub: ScrubConfig, *, first_number: int, group_accounts: int = GROUP_ACCOUNTS
     ) -> Self:
-        few = replace(SNAPSHOT_OPTIONS, log_bytes_max=2 * 1024, tail_bytes=0)
+        """Draw the settings of one run. A value that is listed twice in a choice is twice as likely.
+
+        `first_number` and `group_accounts` are drawn separately, by this module's functions of the same names.
+        """
+        frequent_snapshots = replace(SNAPSHOT_OPTIONS, log_bytes_max=2 * 1024, tail_bytes=0)
         heartbeat_s = rng.choice([0.05, 0.08, 0.095])
         journal = rng.choice([JOURNAL_OPTIONS, SHORT_SEGMENTS])
         journal = replace(journal, cache_bytes=rng.choice([4 * 1024, 4 * 1024, 256]))
-        snapshots = rng.choice([SNAPSHOT_OPTIONS, SNAPSHOT_OPTIONS, few])
+        snapshots = rng.choice([SNAPSHOT_OPTIONS, SNAPSHOT_OPTIONS, frequent_snapshots])
         commit = CommitConfig(command_events_max=64, commands_in_flight_max=rng.choice([1, 1, 4, 16, 16]))
         sizes = structs.replace(
             rng.choice([SEALED, UNSEALED, UNSEALED]), first_number=first_number, group_accounts=group_accounts
@@ -129,13 +133,17 @@ class SpareLayout:
 
     # The names of the spare nodes, which are the last of the initial nodes. Most runs have none.
     spares: tuple[str, ...] = ()
+    # A spare replaces a voter that has been silent for this long.
     replace_after_s: float = 600.0
     # Each node's zone by name, including that of a node which may be added later.
     zones: dict[str, str] = field(default_factory=dict)
 
 
 def group_accounts(seed: int) -> int:
-    """Draw how many accounts a table file has. In half of the runs they are so few that snapshots have such files."""
+    """Draw how many accounts make up one table file, which holds a group of accounts for snapshots.
+
+    In half of the runs the number is so small that even the few simulated accounts fill such files.
+    """
     return random.Random(f"group accounts {seed}").choice((GROUP_ACCOUNTS, GROUP_ACCOUNTS, 4, 9))
 
 

@@ -6,7 +6,11 @@ A run has these phases:
 3. No fault is left. All open requests must be answered, and one more write must succeed, within RECOVERY_S.
 4. The nodes' ledgers are compared, and the history of requests is audited.
 
-A run with a fleet has the phases of fleet_run.py instead.
+Some runs also have a backup, a second cluster that takes over the ledger (failover.py), or a test restore. Some have
+extra phases between 3 and 4, in which all disks are damaged or full. A run with a *fleet*, which is a crowd of
+impatient clients, has the phases of fleet_run.py instead.
+
+`simulate` is the entry point. It turns a `SimPlan` into a `SimOutcome`, and `shrink` simplifies a plan that failed.
 """
 
 import gc
@@ -63,9 +67,12 @@ SHORTER_REQUESTS: Final = (50, 150)
 
 @dataclass(frozen=True, slots=True)
 class SimPlan:
+    """Everything that determines one run. Equal plans give equal runs."""
+
     seed: int
     nodes: int = 3
     requests: int = 300
+    # The kinds of random faults that may strike.
     kinds: tuple[str, ...] = tuple(KINDS)
     # The numbers of the planned faults to inject, or None for all of them.
     only: tuple[int, ...] | None = None
@@ -118,6 +125,8 @@ class SimPlan:
 
 @dataclass(slots=True)
 class SimOutcome:
+    """The result of one run, with its statistics."""
+
     plan: SimPlan
     # The name of the violated property, or "" if the run passed. `what` has the details.
     violation: str = ""
@@ -125,9 +134,12 @@ class SimOutcome:
     trace_digest: str = ""
     simulated_s: float = 0.0
     counts: RunCounts = field(default_factory=RunCounts)
+    # The simulated time from the end of the faults until the cluster had recovered.
     recovery_s: float = 0.0
     faults: list[Fault] = field(default_factory=list)
+    # Counts the faults that had an effect, by kind and by the victim's role.
     coverage: Counter[tuple[str, str]] = field(default_factory=Counter)
+    # The end of the trace. It is filled only if the run failed.
     last_events: list[str] = field(default_factory=list)
 
     @property
@@ -136,6 +148,8 @@ class SimOutcome:
 
 
 class Simulation:
+    """One run: its cluster, clients, faults and checkers. `run` takes them through the phases."""
+
     def __init__(
         self,
         run: SimPlan,
@@ -144,15 +158,18 @@ class Simulation:
         links: network.LinkProfiles | None = None,
         settings: SimSettings | None = None,
     ) -> None:
-        """Build the run. If `links` or `settings` is None, it is drawn from the seed."""
+        """Build the run. If `links` or `settings` is None, it is drawn from the seed.
+
+        `on_line` gets each event of the trace as a line of text.
+        """
         self.plan = run
         rng = random.Random(run.seed)
         self.schedule = SimScheduler()
         self.trace = SimTrace(lambda: self.schedule.now_s, on_line)
         layout = spares.draw_layout(run.seed, run.nodes) if run.spares else SpareLayout()
         names = [*(f"n{number}" for number in range(1, run.nodes + 1)), *layout.spares]
-        drawn = network.draw_link_profiles(run.seed, [*names, f"n{len(names) + 1}"]) if links is None else links
-        self.network = Network(self.schedule, random.Random(rng.getrandbits(64)), self.trace, drawn)
+        link_profiles = network.draw_link_profiles(run.seed, [*names, f"n{len(names) + 1}"]) if links is None else links
+        self.network = Network(self.schedule, random.Random(rng.getrandbits(64)), self.trace, link_profiles)
         self.invariants = RaftInvariants(self.trace)
         self._rng = random.Random(rng.getrandbits(64))
         settings = settings or SimSettings.draw(
@@ -183,6 +200,7 @@ class Simulation:
             self.backup.site(),
             layout,
         )
+        # The next node number is reserved for a node that may be added. A second cluster gets the numbers after it.
         self.cluster = SimCluster(world, rng, later=f"n{len(names) + 1}" if "membership" in run.kinds else "")
         self.members = self.cluster.members
         self.faults = self.cluster.faults
@@ -201,9 +219,10 @@ class Simulation:
         )
         self._extend_workload()
         self._fault_rng = random.Random(rng.getrandbits(64))
-        self._draw_faults(FIRST_FAULT_S + (network.CALM_S if drawn else 0.0))
+        self._draw_faults(FIRST_FAULT_S + (network.CALM_S if link_profiles else 0.0))
 
     def _fit_settings(self, settings: SimSettings, scenario: BackupScenario | None) -> SimSettings:
+        """Return the settings, adjusted to what this run's scenarios need."""
         if self.plan.damages_everywhere:
             settings = damage_everywhere.settings_for(settings, self.plan.seed)
         if scenario is not None and scenario.is_lazy:
@@ -214,6 +233,7 @@ class Simulation:
         return settings
 
     def _extend_workload(self) -> None:
+        """Add the optional kinds of clients. Each is present only for some seeds."""
         run = self.plan
         sockets = self.sockets
         self.workload.split_lists(run.seed, sockets, self.trace)
@@ -225,6 +245,7 @@ class Simulation:
             self.workload.add_accountant(run.seed, sockets, self.trace)
 
     def _draw_faults(self, first_s: float) -> None:
+        """Plan the faults of both clusters. Those of the first cluster begin at the simulated time `first_s`."""
         run = self.plan
         if "clock" in run.kinds:
             clocks.begin(self._rng, run.seed, self.members)
@@ -250,12 +271,12 @@ class Simulation:
         self.workload.close()
         self._stop_faults()
         if self.lasting is not None:
-            self._endure(self.lasting)
+            self._check_lasting_faults(self.lasting)
         self._recover()
         if self.plan.damages_everywhere:
             self._damage_everywhere()
         self._fill_all_disks()
-        self._go_on()
+        self._check_backup_and_test_restore()
         self._finish_reading()
         with sequential_mode():
             self._compare()
@@ -273,22 +294,23 @@ class Simulation:
         self.trials.begin()
         self.backup_health.begin()
         if self.network.wires:
-            self._stay_calm()
+            self._check_calm_start()
 
-    def _stay_calm(self) -> None:
+    def _check_calm_start(self) -> None:
         """Run until the first fault, and check that slow links alone never depose an established leader."""
-        followed = {member.name: member for member in self.members if member.process is not None}
+        running = {member.name: member for member in self.members if member.process is not None}
         self._pass_time(
             network.CALM_S,
             lambda: (
-                len({member.process.raft.leader for member in followed.values() if member.process is not None}) == 1
+                len({member.process.raft.leader for member in running.values() if member.process is not None}) == 1
                 and leader_of(self.members) is not None
             ),
         )
-        before = set(self.invariants.leaders)
+        earlier_terms = set(self.invariants.leaders)
         self._pass_time(network.CALM_S, lambda: False)
-        for term in self.invariants.leaders.keys() - before:
+        for term in self.invariants.leaders.keys() - earlier_terms:
             name = self.invariants.leaders[term]
+            # An election that follows a handover is no violation.
             if (name, term) not in self.invariants.successors:
                 raise self.trace.violated(
                     "no needless election", f"{name} leads in term {term}, and no fault has struck"
@@ -297,10 +319,12 @@ class Simulation:
 
     @property
     def recovery_s(self) -> float:
+        """Return how long `_recover` waited for the cluster, or has waited so far. It is 0 before that phase."""
         ended_s: float = getattr(self, "recovered_s", self.schedule.now_s)
         return ended_s - getattr(self, "stopped_s", ended_s)
 
     def counted(self) -> RunCounts:
+        """Complete the run's counters, and return them."""
         counts = self.invariants.counts
         counts.answered = self.workload.answered
         counts.commands = len(self.invariants.committed)
@@ -316,6 +340,7 @@ class Simulation:
         self.schedule.enter(None)
 
     def _pass_time(self, end_s: float, is_over: Callable[[], bool]) -> None:
+        """Run until the simulated time `end_s`, or until `is_over()` is true. Raises the first violation, if any."""
         with sequential_mode(self.backup.request_clock.map_in_parallel):
             self.schedule.run_until(end_s, lambda: self.trace.violation is not None or is_over())
         if self.trace.violation is not None:
@@ -325,6 +350,7 @@ class Simulation:
         self._pass_time(self.schedule.now_s + seconds, lambda: False)
 
     def _pay(self) -> None:
+        """Make one more payment, and wait for its answer."""
         answered = self.workload.answered
         self.workload.one_more()
         self._pass_time(self.schedule.now_s + RECOVERY_S, lambda: self.workload.answered > answered)
@@ -339,8 +365,8 @@ class Simulation:
         self.backup.stop_faults()
         self.backup_health.stop_faults()
 
-    def _endure(self, lasting: LastingFaults) -> None:
-        """Wait for the run's takeover, if it has one. Then check that the ledger's cluster endures lasting faults."""
+    def _check_lasting_faults(self, lasting: LastingFaults) -> None:
+        """Wait for the run's takeover, if any. Then impose the lasting faults on the cluster that has the ledger."""
         standby = self.standby
         within_s = RECOVERY_S + self.standby.waits_s
 
@@ -385,7 +411,7 @@ class Simulation:
         if not self._is_caught_up():
             raise self.trace.violated("liveness", f"{REPAIR_S} s after they were level some have not applied all")
 
-    def _go_on(self) -> None:
+    def _check_backup_and_test_restore(self) -> None:
         """Check the recovered cluster's backup, and let any test restore finish."""
         self.backup_health.check()
         self.trials.end_retries()
@@ -404,6 +430,7 @@ class Simulation:
         ).check()
 
     def _fill_all_disks(self) -> None:
+        """In some runs whose cluster is intact, run the phase of full_disks.py."""
         is_well = not self.standby.is_used and all(member.is_sound for member in self.cluster.present())
         if not (is_well and "full" in self.plan.kinds and full_disks.is_drawn(self.plan.seed)):
             return
@@ -418,6 +445,7 @@ class Simulation:
             raise self.trace.violated("liveness", f"after all disks were full: {self.cluster.states()}")
 
     def _finish_reading(self) -> None:
+        """Let the client that follows the change events, if there is one, read up to the last event."""
         if (reader := self.workload.reader) is not None:
             reader.catch_up()
             self._pass_time(self.schedule.now_s + RECOVERY_S, lambda: reader.is_done and self._is_caught_up())
@@ -425,6 +453,7 @@ class Simulation:
                 raise self.trace.violated("liveness", f"the reader of changes is stuck: {self.cluster.states()}")
 
     def _is_caught_up(self) -> bool:
+        """Return whether all clusters have caught up, except for a replaced one that may keep unapplied entries."""
         return (self.standby.freezes_first or self.cluster.is_caught_up()) and self.standby.is_caught_up()
 
     def _unrepaired(self) -> list[str]:
@@ -528,23 +557,23 @@ def shrink(failed: SimOutcome, *, runs_max: int = 120) -> SimOutcome:
             tried = simulate(replace(failed.plan, requests=requests))
             best = tried if tried.violation == failed.violation else best
     numbers = [fault.number for fault in best.faults]
-    size = max(1, len(numbers) // 2)
+    group_size = max(1, len(numbers) // 2)
     while runs < runs_max:
-        place = 0
+        start = 0
         is_smaller = False
-        while place < len(numbers) and runs < runs_max:
-            fewer = numbers[:place] + numbers[place + size :]
-            tried = simulate(replace(best.plan, only=tuple(fewer)))
+        while start < len(numbers) and runs < runs_max:
+            remaining = numbers[:start] + numbers[start + group_size :]
+            tried = simulate(replace(best.plan, only=tuple(remaining)))
             runs += 1
             if tried.violation == failed.violation:
                 best = tried
-                numbers = fewer
+                numbers = remaining
                 is_smaller = True
             else:
-                place += size
-        if size == 1 and not is_smaller:
+                start += group_size
+        if group_size == 1 and not is_smaller:
             break
-        size = max(1, size // 2)
+        group_size = max(1, group_size // 2)
     return best
 
 

@@ -31,8 +31,9 @@ class RunCounts(msgspec.Struct):
     refusals: int = 0
     # The number of times that a starting node fetched damaged files from a peer.
     start_repairs: int = 0
-    # The number of times that all nodes met damage at once, and that a file which all had lost was copied back.
+    # The number of rounds of damage_everywhere.py in which every node read damaged bytes.
     damaged_everywhere: int = 0
+    # The number of times that a file which all nodes had lost was copied back to one of them.
     files_from_backup: int = 0
     snapshots_made: int = 0
     # The number of table files that snapshots have written, and that nodes have fetched from peers.
@@ -59,9 +60,9 @@ class RunCounts(msgspec.Struct):
     desertions: int = 0
     # The number of times that a spare replaced a dead voter.
     replacements: int = 0
-    # The number of times that a node became a voter, or started as one, while it lacked history. The next two fields
-    # count how often a log entry, and a write or a query, had to wait for a segment.
+    # The number of times that a node became a voter, or started as one, while it lacked history.
     partial_voters: int = 0
+    # How often a log entry, or else a write or a query, had to wait for a segment of history to be fetched.
     entries_awaiting_history: int = 0
     requests_awaiting_history: int = 0
 
@@ -73,7 +74,7 @@ class RunCounts(msgspec.Struct):
 EVENTS_KEPT = 400
 # The trace buffers this many byte strings before it hashes them, which is faster than hashing each one separately.
 HASHED_AT_ONCE = 256
-_DOUBLE = struct.Struct("<d").pack
+_pack_double = struct.Struct("<d").pack
 
 
 class ViolationError(BaseException):
@@ -96,6 +97,7 @@ class SimTrace:
         self._on_line = on_line
         self._hash = hashlib.blake2b(digest_size=16)
         self._unhashed: list[bytes] = []
+        # Each event is (time, text, "", None) for a note, or (time, sender, receiver, payload) for a Raft message.
         self._events: deque[tuple[float, str, str, bytes | None]] = deque(maxlen=EVENTS_KEPT)
         # The first violation is kept here, because the exception alone may end a node's task without being seen.
         self.violation: ViolationError | None = None
@@ -108,21 +110,23 @@ class SimTrace:
         return error
 
     def note(self, kind: str, *details: object) -> None:
+        """Record an event as text, such as "start n1"."""
         text = f"{kind} {' '.join(map(str, details))}"
         self._add(text, "", None)
 
     def message(self, sender: str, receiver: str, payload: bytes) -> None:
+        """Record the delivery of an encoded Raft message."""
         self._add(sender, receiver, payload)
 
     def _add(self, text: str, receiver: str, payload: bytes | None) -> None:
         now_s = self.now_s()
         event = (now_s, text, receiver, payload)
         self._events.append(event)
-        self._unhashed += (_DOUBLE(now_s), f"{text}>{receiver} ".encode(), payload or b"")
+        self._unhashed += (_pack_double(now_s), f"{text}>{receiver} ".encode(), payload or b"")
         if len(self._unhashed) >= HASHED_AT_ONCE:
             self._hash_all()
         if self._on_line is not None:
-            self._on_line(_line(event))
+            self._on_line(_format_event(event))
 
     def _hash_all(self) -> None:
         self._hash.update(b"".join(self._unhashed))
@@ -135,20 +139,20 @@ class SimTrace:
 
     def last_lines(self, count: int) -> Iterator[str]:
         for event in list(self._events)[-count:]:
-            yield _line(event)
+            yield _format_event(event)
 
 
-def _line(event: tuple[float, str, str, bytes | None]) -> str:
+def _format_event(event: tuple[float, str, str, bytes | None]) -> str:
     now_s, text, receiver, payload = event
     if payload is None:
         return f"{now_s:10.6f}  {text}"
     message = decode(payload)
     if isinstance(message, AppendEntries):
         entries = " ".join(f"{entry.index}@{entry.term}" for entry in message.entries)
-        said = (
+        message_text = (
             f"AppendEntries(term={message.term}, commit={message.commit_index}, prev={message.prev_index}"
             f"@{message.prev_term}, [{entries}])"
         )
     else:
-        said = str(message)
-    return f"{now_s:10.6f}  {text} -> {receiver}  {said}"
+        message_text = str(message)
+    return f"{now_s:10.6f}  {text} -> {receiver}  {message_text}"

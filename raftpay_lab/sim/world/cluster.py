@@ -1,6 +1,9 @@
 """A simulated cluster, which starts and restarts its nodes and tells whether they have all recovered.
 
-This module also builds a second cluster from the first one's backup, as `raftpay restore` does.
+simulation.py builds the first cluster of each run. `restored_cluster` builds a second one from the first one's backup,
+as `raftpay restore` does, for a failover or a test restore.
+
+`SimCluster.members` has all of a cluster's machines, also those that are not in its Raft membership at the moment.
 """
 
 import random
@@ -36,11 +39,12 @@ BOOTSTRAP_RETRY_S: Final = 0.005
 class SimCluster:
     """Owns the nodes of one simulated cluster and their fault injector.
 
-    `rng` seeds each node. `later` names an extra node that a membership change may add.
+    `rng` seeds each node. `later` names an extra node that a membership change may add, or is "" for none.
     """
 
     def __init__(self, world: SimWorld, rng: random.Random, *, later: str = "") -> None:
         self.world = world
+        # The functions that wake the machines which `suspend` has frozen.
         self._suspend_endings: list[Callable[[], None]] = []
         self.members = [SimNode(world, name, rng.getrandbits(64)) for name in world.names]
         if later:
@@ -81,6 +85,7 @@ class SimCluster:
         """Stop all nodes as in a site outage, and keep them down until `switch_on` is called."""
         for member in self.members:
             member.is_off = True
+            # A damaged node is only killed, because a power loss could make its damage look like a torn write.
             member.end(why="its site is down", is_power_lost=member.is_sound)
 
     def suspend(self, kind: SuspendKind) -> None:
@@ -90,6 +95,7 @@ class SimCluster:
         self._suspend_endings += [loop.suspend(stops_boot_clock=kind is SuspendKind.VM_PAUSE) for loop in loops]
 
     def switch_on(self) -> None:
+        """End a `switch_off` or a `suspend`, and start the nodes that are down and may run."""
         while self._suspend_endings:
             self._suspend_endings.pop()()
         for member in self.members:
@@ -119,6 +125,7 @@ class SimCluster:
             process.loop.deliver(ask)
 
     def _check_change(self, leader: str, members: Members) -> None:
+        """Check a membership that the node `leader` has just logged against the rules for spares."""
         process = next(member.process for member in self.members if member.name == leader)
         if process is not None and process.is_open and process.raft.role == LEADER:
             check_change(self.world.invariants, self.world.layout, process, members, self._voters_count)
@@ -161,14 +168,16 @@ class SimCluster:
         if leader is None or leader.process is None or any(member.is_corrupt for member in self.members):
             return False
         replica = leader.process.replica
-        is_begun = any(one.replaces or (one.is_voter and one.is_spare) for one in replica.raft.members.values())
+        is_begun = any(
+            listed.replaces or (listed.is_voter and listed.is_spare) for listed in replica.raft.members.values()
+        )
         return is_begun or (replica.machine.epoch.is_open and bool(unlogged_steps(replica)))
 
     def present(self) -> list[SimNode]:
         """Return the nodes that the leader counts as members, or all nodes if there is no leader."""
         leader = leader_of(self.members)
-        present = leader.process.raft.members if leader is not None and leader.process is not None else {}
-        return [member for member in self.members if member.name in present or not present]
+        membership = leader.process.raft.members if leader is not None and leader.process is not None else {}
+        return [member for member in self.members if member.name in membership or not membership]
 
     def unrepaired(self) -> list[str]:
         """Describe each damaged file that is not repaired yet, and each corrupted balance that is not noticed yet."""
@@ -197,13 +206,13 @@ class SimCluster:
             if member.process is None:
                 continue
             try:
-                found = member.process.replica.ledger.state_digest()
+                node_digest = member.process.replica.ledger.state_digest()
             except DamagedFileError as error:
                 # Without a scrub, this check can be the first to read a file that a fault has damaged.
                 if error.name in member.disk.damaged():
                     continue
                 raise
-            if found != digest:
+            if node_digest != digest:
                 trace = self.world.invariants.trace
                 raise trace.violated("digests are equal", f"{member.name} has another ledger than the log gives")
 
@@ -218,15 +227,20 @@ def restored_cluster(
     is_copy: bool = False,
     is_by_host: bool = False,
 ) -> SimCluster:
-    """Build an unstarted cluster from a restored ledger. Raises Rejected if the backup holds too little so far."""
+    """Build an unstarted cluster from a restored ledger. Raises Rejected if the backup holds too little so far.
+
+    `first` is the world of the cluster that made the backup. With `is_copy`, the result is a test copy, as from
+    `raftpay restore --copy`. With `is_by_host`, each host restores for itself, so only the first node begins as a
+    voter.
+    """
     trace = first.invariants.trace
-    shared = {index: entry for index, entry in first.invariants.committed.items() if index <= state.index}
-    own = SimWorld(
+    inherited_entries = {index: entry for index, entry in first.invariants.committed.items() if index <= state.index}
+    world = SimWorld(
         first.schedule,
         Network(first.schedule, random.Random(rng.getrandbits(64)), trace),
         first.sockets,
         RequestHistory(trace, first.settings.replica.sizes),
-        RaftInvariants(trace, committed=shared, commit_max=state.index),
+        RaftInvariants(trace, committed=inherited_entries, commit_max=state.index),
         MessageChecker(trace),
         rng,
         names,
@@ -234,7 +248,7 @@ def restored_cluster(
         site,
         history_supply=first.history_supply,
     )
-    cluster = SimCluster(own, rng)
+    cluster = SimCluster(world, rng)
     members = {
         name: Member(
             peer=peer_address(name),
@@ -246,11 +260,13 @@ def restored_cluster(
         for name in names
     }
     disks = {member.name: member.disk for member in cluster.members}
-    drawn = members
+    drawn_members = members
     if is_by_host:
         members = with_one_voter(members, names[0], members[names[0]].incarnation)
     is_standby = site.standby is not None
-    fill_disks(disks, members, state, is_standby=is_standby, is_copy=is_copy, draw=lambda name: drawn[name].incarnation)
+    fill_disks(
+        disks, members, state, is_standby=is_standby, is_copy=is_copy, draw=lambda name: drawn_members[name].incarnation
+    )
     for member in cluster.members:
         note_origin(member.disk, state)
         member.release = NEXT_COMMAND_VERSION

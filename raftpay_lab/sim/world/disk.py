@@ -24,7 +24,8 @@ from raftpay.storage.disk import SECTOR_BYTES, DiskFile, unreadable_error
 WORD_BYTES = 8
 # A disk with at least this capacity never fills up.
 PLENTY_BYTES = 1 << 40
-# A function that takes the file and offset of a misdirected write, and returns where the write really lands.
+# A function that takes the file and offset of a misdirected write, and returns where the write really lands, or None if
+# the write is lost.
 Landing = Callable[[str, int], tuple[str, int] | None]
 
 
@@ -109,9 +110,9 @@ class _Inode:
             self.data[offset:stop] = data
         self.size = max(self.size, stop)
         if self.wrong or self.bad_sectors:
-            self._renew(offset, stop)
+            self._clear_faults(offset, stop)
 
-    def _renew(self, offset: int, stop: int) -> None:
+    def _clear_faults(self, offset: int, stop: int) -> None:
         """Clear the faults in a range that was overwritten. The repair is durable only after the next sync."""
         renewed = self.bad_sectors.intersection(_sectors(offset, stop))
         self.bad_sectors -= renewed
@@ -138,26 +139,31 @@ class _Inode:
         return bytes(data[: self.synced_size]).ljust(self.synced_size, b"\0")
 
     def crash(self, rng: random.Random, tears: random.Random) -> None:
+        """Undo all unsynced writes, and then redo those that survive a power failure.
+
+        `tears` chooses where the first lost write of each sector breaks off, and `rng` makes the other choices.
+        """
         data = self.data
         for offset, before, _ in reversed(self.unsynced):
             data[offset : offset + len(before)] = before
-        survival = rng.choice((0.0, 1.0, rng.random()))
-        stopped: set[int] = set()
+        survival_chance = rng.choice((0.0, 1.0, rng.random()))
+        torn_sectors: set[int] = set()
         for offset, _, written in self.unsynced:
             stop = offset + len(written)
             for sector in range(offset // SECTOR_BYTES, -(-stop // SECTOR_BYTES)):
-                if sector in stopped:
+                if sector in torn_sectors:
                     continue
                 start = max(offset, sector * SECTOR_BYTES)
                 end = min(stop, (sector + 1) * SECTOR_BYTES)
-                if rng.random() >= survival:
-                    stopped.add(sector)
-                    torn = tears.choice((start, tears.randint(start, end)))
-                    end = max(start, torn // WORD_BYTES * WORD_BYTES)
+                if rng.random() >= survival_chance:
+                    torn_sectors.add(sector)
+                    tear_offset = tears.choice((start, tears.randint(start, end)))
+                    end = max(start, tear_offset // WORD_BYTES * WORD_BYTES)
                 data[start:end] = written[start - offset : end - offset]
         self.size = rng.choice((self.synced_size, self.size))
         del data[self.size :]
-        self.bad_sectors |= self.renewed & stopped
+        # A bad sector whose rewrite did not survive is bad again.
+        self.bad_sectors |= self.renewed & torn_sectors
         self.is_spoiled |= self.is_renewed or any(
             offset <= place < offset + len(written) for offset, _, written in self.unsynced for place in self.wrong
         )
@@ -197,6 +203,7 @@ class SimFile:
         inode = self._inode
         error = disk.step()
         if error is not None:
+            # An interrupted write still stores a random prefix, which ends at a sector boundary.
             stop = disk.rng.randint(offset, offset + len(data)) // SECTOR_BYTES * SECTOR_BYTES
             inode.write(data[: max(0, stop - offset)], offset)
             raise error
@@ -275,7 +282,9 @@ class SimDisk:
         self.crashes = 0
         self._on_delay = on_delay
         self._on_interruption = on_interruption
+        # The value of `operations` at which `interrupt` has scheduled an error, and that error.
         self._interruption: tuple[int, Exception] | None = None
+        # The files by name, as processes see them. `_synced_names` has the names that are durable.
         self._names: dict[str, _Inode] = {}
         # The files that a fault has deleted. Each counts as damaged until it is back.
         self._lost: set[str] = set()
@@ -328,13 +337,13 @@ class SimDisk:
     def fsync_folder(self, folder: str = "") -> None:
         self.check_step()
         self.spend(self.delays.sync_s)
-        left = []
+        still_unsynced = []
         for change in self._unsynced:
             if all(name.rpartition("/")[0] == folder for name in change):
                 _apply(change, self._synced_names)
             else:
-                left.append(change)
-        self._unsynced = left
+                still_unsynced.append(change)
+        self._unsynced = still_unsynced
 
     def free_bytes(self) -> int:
         return max(0, self.capacity_bytes - sum(inode.size for inode in self._names.values()))
@@ -361,7 +370,7 @@ class SimDisk:
         return not unsynced or (stop is not None and all(offset >= stop for offset, _, _ in unsynced))
 
     def used_bytes(self, name: str) -> int:
-        """Return the file's size without trailing zeros, or bytes that a misdirected write put past its end."""
+        """Return the length of the part of the file that has been written, which leaves out preallocated space."""
         return min(len(self._names[name].data), self._names[name].size)
 
     def files(self) -> dict[str, bytes]:
@@ -373,7 +382,10 @@ class SimDisk:
         return {name: inode.synced_content() for name, inode in sorted(self._synced_names.items())}
 
     def put_files(self, files: Mapping[str, bytes], *, damaged: Collection[str] = ()) -> None:
-        """Durably create or replace these files. `damaged` names those that count as corrupt, or else as lost."""
+        """Durably create or replace these files.
+
+        A name in `damaged` counts as a corrupt file if it is in `files`, and as a lost file if it is not.
+        """
         self._lost.update(name for name in damaged if name not in files)
         for name, content in files.items():
             inode = _Inode()
@@ -483,9 +495,9 @@ class SimDisk:
         """Misdirect this write if it is the scheduled one, and return whether that happened."""
         if self._misdirection is None:
             return False
-        left, landing, is_wanted = self._misdirection
-        if left > 0:
-            self._misdirection = (left - 1, landing, is_wanted)
+        writes_before, landing, is_wanted = self._misdirection
+        if writes_before > 0:
+            self._misdirection = (writes_before - 1, landing, is_wanted)
             return False
         if not is_wanted(name, offset):
             return False
@@ -560,10 +572,12 @@ class SimPreallocation:
 
 
 def _sectors(start: int, stop: int) -> range:
+    """Return the numbers of the sectors that overlap the byte range [start, stop)."""
     return range(start // SECTOR_BYTES, -(-stop // SECTOR_BYTES))
 
 
 def _apply(change: dict[str, _Inode | None], names: dict[str, _Inode]) -> None:
+    """Carry out a folder operation on the mapping `names`. A file of None removes its name."""
     for name, inode in change.items():
         if inode is None:
             names.pop(name, None)

@@ -1,6 +1,7 @@
 """Subclasses of a node's Raft and storage classes that add hooks and checks for the simulator.
 
-Each class announces when it starts an activity such as a snapshot, so that a fault can strike at that moment.
+node.py builds each simulated node from these classes, and sets their callbacks after creating them. Each class calls
+`on_activity` when it starts an activity such as a snapshot, so that a fault can strike at that moment.
 `WatchedJournal` also checks every append and truncation, and that data counted as synced is really on disk.
 """
 
@@ -90,11 +91,14 @@ class WatchedStore(SnapshotStore):
 class _EagerIndex(KeyIndex):
     """A history index that merges its files early, so that even a short simulated run exercises merging."""
 
+    # Two index files are enough for a merge.
     fan_in = 2
     unmerged = 1
 
 
 class _EagerAccountRuns(AccountSegmentIndex):
+    """An index of the segments in which each account occurs, with groups so small that short runs merge them."""
+
     width = fan_in = 2
 
 
@@ -137,32 +141,37 @@ class WatchedRaft(RaftNode):
 
         The result is 0 if the peer is disconnected, or was last seen with another disk.
         """
-        promise = self._engine.membership.watermarks.of(peer)
+        watermark = self._engine.membership.watermarks.of(peer)
         match_index = self._engine.match_index(peer) or 0
-        if promise.incarnation != incarnation or peer not in self._engine.state.connected_peers:
+        if watermark.incarnation != incarnation or peer not in self._engine.state.connected_peers:
             return 0
-        return max(promise.index, min(match_index, self.commit_index))
+        return max(watermark.index, min(match_index, self.commit_index))
 
     def watch_asides(self, on_step_aside: Callable[[], None]) -> None:
+        """Call `on_step_aside` whenever this node hands over its leadership because it is slow."""
         self._handover.on_step_aside.append(on_step_aside)
 
     def watch_desertions(self, on_desertion: Callable[[], None]) -> None:
-        """Call `on_desertion` once for each term whose leader this node deserts."""
-        terms: set[int] = set()
+        """Call `on_desertion` once for each term whose leader this node deserts.
 
-        def look() -> None:
+        A follower *deserts* a leader that hardly commits: it supports an election although it still hears that leader.
+        """
+        reported_terms: set[int] = set()
+
+        def report_new_desertion() -> None:
             term = self._engine.elections.deserted_term
-            if term is not None and term not in terms:
-                terms.add(term)
+            if term is not None and term not in reported_terms:
+                reported_terms.add(term)
                 on_desertion()
 
-        self.health.on_second.append(look)
+        self.health.on_second.append(report_new_desertion)
 
     def keep_leading_without_history(self) -> None:
         """Never hand over to a node with complete history, as if none could be reached."""
         self._handover._cooldown_end_s[lacks_history] = float("inf")
 
     async def start(self, host: RaftHost) -> None:
+        """Start the node. While a successor is chosen, a handover regards that node, and no other, as caught up."""
         view = self._handover.view
 
         def is_caught_up(name: str) -> bool:
@@ -183,7 +192,10 @@ class WatchedRaft(RaftNode):
 
 
 class JournalObserver(Protocol):
-    """The part of `RaftInvariants` to which a journal reports its appends and truncations."""
+    """The part of `RaftInvariants` to which a journal reports its appends and truncations.
+
+    An `entry` is a pair of the payload and the previous entry's term. `RaftInvariants` describes the attributes.
+    """
 
     trace: SimTrace
     counts: RunCounts
@@ -198,6 +210,7 @@ class JournalObserver(Protocol):
 class WatchedJournal(Journal):
     """A journal that reports appends and truncations for checking, and checks that synced data is really on disk."""
 
+    # The node's name and its checker. `RaftInvariants.starting` sets both, and nothing is reported before that.
     name = ""
     invariants: JournalObserver | None = None
     # The start index of a truncation in progress. If the process dies meanwhile, the next start completes it.
@@ -233,8 +246,8 @@ class WatchedJournal(Journal):
         self.on_activity("cut")
         super().truncate_from(index)
         self.cut_index = None
-        self._check_written()
-        self._check_recorded()
+        self._check_cut_is_durable()
+        self._check_superblock_covers_synced()
 
     def reset(self, index: int, term: int) -> None:
         if self.invariants is not None:
@@ -246,8 +259,8 @@ class WatchedJournal(Journal):
         self.on_activity("reset")
         super().reset(index, term)
         self.is_resetting = False
-        self._check_written()
-        self._check_beginning()
+        self._check_cut_is_durable()
+        self._check_log_start_is_durable()
 
     def compact_to(self, index: int) -> None:
         first = self.first_index
@@ -255,9 +268,10 @@ class WatchedJournal(Journal):
         super().compact_to(index)
         if self.invariants is not None and self.first_index > first:
             self.invariants.counts.compactions += 1
-            self._check_beginning()
+            self._check_log_start_is_durable()
 
     def rewrite(self, first: int, payloads: Sequence[bytes]) -> None:
+        """Check that a repair writes the original payloads of the entries from index `first` on."""
         for index, payload in enumerate(payloads, first):
             if self.invariants is not None and self.invariants.entries[index, self.term_at(index)][0] != payload:
                 raise self.invariants.trace.violated(
@@ -280,7 +294,7 @@ class WatchedJournal(Journal):
     def complete_sync(self, job: SyncJob) -> int:
         synced_index = super().complete_sync(job)
         self.check_synced(job.segments[0].first_index)
-        self._check_recorded()
+        self._check_superblock_covers_synced()
         return synced_index
 
     def payload_on_disk(self, index: int, size: int) -> bytes:
@@ -305,7 +319,7 @@ class WatchedJournal(Journal):
         assert isinstance(self._disk, SimDisk)
         return self._disk.is_synced(name, stop)
 
-    def _check_written(self) -> None:
+    def _check_cut_is_durable(self) -> None:
         """Check that a truncation or reset of the log is durable, so that no crash can bring the old entries back."""
         for name in (SUPERBLOCK_NAME, self._active.file.name):
             if not self.is_on_disk(name):
@@ -336,21 +350,24 @@ class WatchedJournal(Journal):
             ):
                 raise self._not_durable(f"entry {last}, and not all of {segment.file.name} up to it is on its disk")
 
-    def _check_recorded(self) -> None:
+    def _check_superblock_covers_synced(self) -> None:
         """Check that the superblock covers every entry that was synced, so that no loss can pass for a torn tail."""
         recorded_index = self._superblock.current.synced_index
         if recorded_index < self.held_index:
             raise self._not_durable(f"entry {self.held_index}, and its superblock ends at entry {recorded_index}")
 
-    def _check_beginning(self) -> None:
+    def _check_log_start_is_durable(self) -> None:
         """Check that the log's first segment is durable, and that a durable snapshot covers all entries before it."""
-        first = self._segments[0].file.name
-        if not self.is_on_disk(first, SEGMENT_HEADER_BYTES):
-            raise self._not_durable(f"a log that begins with {first}, and that name is not on its disk")
-        behind = self.first_index - 1
-        names = [name for name in self._disk.list(FOLDER) if name.endswith(".snap") and int(name[:20]) >= behind]
+        first_segment = self._segments[0].file.name
+        if not self.is_on_disk(first_segment, SEGMENT_HEADER_BYTES):
+            raise self._not_durable(f"a log that begins with {first_segment}, and that name is not on its disk")
+        compacted_index = self.first_index - 1
+        # A snapshot's file name begins with its log index, in 20 digits.
+        names = [
+            name for name in self._disk.list(FOLDER) if name.endswith(".snap") and int(name[:20]) >= compacted_index
+        ]
         if not any(self.is_on_disk(f"{FOLDER}/{name}") for name in names):
-            raise self._not_durable(f"a snapshot of entry {behind}, and none of {names} is on its disk")
+            raise self._not_durable(f"a snapshot of entry {compacted_index}, and none of {names} is on its disk")
 
     def _not_durable(self, what: str) -> ViolationError:
         assert self.invariants is not None

@@ -27,11 +27,13 @@ from raftpay.wire.sockets import UNACKNOWLEDGED_MS_MAX
 from raftpay_lab.sim.trace import SimTrace
 from raftpay_lab.sim.world.runtime import NodeLoop, SimScheduler
 
+# Slow links draw their round trip and their bandwidth from these ranges. The bandwidth is divided by SCALE.
 ROUND_TRIP_S: Final = (0.001, 0.1)
 MBIT_S: Final = (20.0, 1000.0)
 SCALE: Final = 100
 # Until the first fault, each slow link carries only this many bytes a second, to test that this causes no election.
 NARROW_BYTES_S: Final = (150.0, 600.0)
+# In a run with slow links, no fault strikes during this many seconds at the start.
 CALM_S: Final = 3.5
 
 
@@ -41,6 +43,7 @@ class LinkProfile:
 
     round_trip_s: float
     bytes_s: float
+    # The much lower bandwidth before the first fault.
     narrow_bytes_s: float
     # If true, the network has deep buffers: data waits there in order, so heartbeats cannot overtake it.
     is_deep: bool
@@ -63,19 +66,20 @@ def draw_link_profiles(seed: int, names: Sequence[str]) -> LinkProfiles:
     wires: LinkProfiles = {}
     for a, b in combinations(names, 2):
         wires[a, b] = wires[b, a] = LinkProfile(
-            _between(rng, *ROUND_TRIP_S),
-            _between(rng, *MBIT_S) * 1e6 / 8 / SCALE,
-            _between(rng, *NARROW_BYTES_S),
+            _draw_log_uniform(rng, *ROUND_TRIP_S),
+            _draw_log_uniform(rng, *MBIT_S) * 1e6 / 8 / SCALE,
+            _draw_log_uniform(rng, *NARROW_BYTES_S),
             is_deep,
         )
     return wires
 
 
-def _between(rng: random.Random, low: float, high: float) -> float:
+def _draw_log_uniform(rng: random.Random, low: float, high: float) -> float:
     """Draw a number between `low` and `high` log-uniformly, so that every order of magnitude is equally likely."""
     return float(low * 2 ** rng.uniform(0, log(high / low, 2)))
 
 
+# The shortest and the longest one-way delay on the fast local network.
 DELAYS_S: Final = (0.0002, 0.002)
 # TCP's first retransmission after a partition has healed comes within this time.
 RETRANSMIT_S: Final = 0.3
@@ -87,6 +91,7 @@ FREE_BYTES: Final = 200
 # An entry that is longer than this has a payment, and is lost on a link that drops large packets.
 _SMALL_ENTRY_BYTES: Final = 8
 
+# The values of `_Link.state`.
 DOWN: Final = 0
 DIALLING: Final = 1
 UP: Final = 2
@@ -102,6 +107,7 @@ class _Link:
     # Identifies the latest attempt to connect, so that events of earlier attempts can be ignored.
     epoch: int = 0
     state: int = DOWN
+    # The pause before the next attempt to connect, which doubles with each failure.
     pause_s: float = 0.0
     # The messages in flight, each with its arrival time. A message of None closes the connection.
     queue: deque[tuple[float, bytes | None]] = field(default_factory=deque)
@@ -117,7 +123,7 @@ class _Link:
     outbox: Outbox = field(default_factory=Outbox)
     written_s: float = 0.0
     is_sending: bool = False
-    # The other side's latest reason for refusing this connection.
+    # The other side's reason for refusing the latest handshake, or "" if it did not refuse.
     refusal: str = ""
 
 
@@ -137,8 +143,9 @@ class _Host:
     speakers: dict[str, int] = field(default_factory=dict)
     is_started: bool = False
     sent_bytes: int = 0
-    # For each peer, the bytes of the whole messages on its present connection, and of a long one that is arriving.
+    # For each peer, the bytes of the complete messages received on its present connection.
     received_bytes: Counter[str] = field(default_factory=Counter)
+    # For each peer, the bytes received so far of a long message that is still arriving.
     partial_bytes: Counter[str] = field(default_factory=Counter)
 
 
@@ -193,8 +200,9 @@ class Network:
     def __init__(
         self, schedule: SimScheduler, rng: random.Random, trace: SimTrace, wires: LinkProfiles | None = None
     ) -> None:
-        # While `is_narrow` is true, the links are so slow that sending an entry takes about an election timeout.
+        # The profiles of the slow links by sender and receiver. There are none on a fast local network.
         self.wires = wires or {}
+        # While this is true, the links are so slow that sending an entry takes about an election timeout.
         self.is_narrow = bool(wires)
         self._schedule = schedule
         self._rng = rng
@@ -224,7 +232,7 @@ class Network:
         for other in self._hosts.values():
             link = other.links.get(options.name)
             if link is not None and link.is_orphan:
-                self._schedule.after(self._delay_s(other.name, options.name), self._notice_end, link, link.epoch)
+                self._schedule.after(self._delay_s(other.name, options.name), self._report_closed, link, link.epoch)
         return host
 
     def set_peers(self, host: _Host, peers: Mapping[str, str]) -> None:
@@ -233,16 +241,16 @@ class Network:
             link = host.links.pop(name)
             if link.state == UP:
                 host.events.disconnected(name)
-                self._end_queue(link, has_end=True)
+                self._lose_data_in_flight(link, has_end=True)
             epoch = host.speakers.pop(name, None)
             if epoch is not None:
                 host.loop.call_soon(host.events.hung_up, name)
                 self._hang_up(name, host.name, epoch)
         host.peers = set(peers)
         for name in sorted(peers.keys() - host.links.keys()):
-            self._link(host, name)
+            self._add_link(host, name)
 
-    def _link(self, host: _Host, name: str) -> None:
+    def _add_link(self, host: _Host, name: str) -> None:
         host.links[name] = _Link(host.name, name, host.options)
         if host.is_started:
             self.dial(host.links[name])
@@ -253,7 +261,7 @@ class Network:
         link = None if host is None else host.links.get(receiver)
         if link is not None and link.epoch == epoch:
             link.is_broken = True
-            self._schedule.after(self._delay_s(receiver, sender), self._notice_end, link, link.epoch)
+            self._schedule.after(self._delay_s(receiver, sender), self._report_closed, link, link.epoch)
 
     def detach(self, name: str, *, is_power_lost: bool) -> None:
         """Disconnect a node whose process has ended. Its kernel tells the peers, unless the machine has lost power."""
@@ -269,11 +277,11 @@ class Network:
             if link.state == UP:
                 if is_power_lost:
                     link.is_orphan = True
-                    self._stick(link)
+                    self._start_ack_timeout(link)
                 else:
-                    self._schedule.after(self._delay_s(name, other.name), self._notice_end, link, link.epoch)
+                    self._schedule.after(self._delay_s(name, other.name), self._report_closed, link, link.epoch)
         for link in host.links.values():
-            self._end_queue(link, has_end=not is_power_lost)
+            self._lose_data_in_flight(link, has_end=not is_power_lost)
 
     # ---- network faults
 
@@ -288,10 +296,10 @@ class Network:
         if self._blocked[sender, receiver]:
             return
         del self._blocked[sender, receiver]
-        for one, other in ((sender, receiver), (receiver, sender)):
-            host = self._hosts.get(one)
-            if host is not None and not self.is_blocked(one, other) and not self.is_blocked(other, one):
-                link = host.links.get(other)
+        for source, target in ((sender, receiver), (receiver, sender)):
+            host = self._hosts.get(source)
+            if host is not None and not self.is_blocked(source, target) and not self.is_blocked(target, source):
+                link = host.links.get(target)
                 if link is None:
                     continue
                 link.is_stuck = link.is_orphan
@@ -303,17 +311,21 @@ class Network:
         link = None if host is None else host.links.get(receiver)
         if link is None or link.state != UP:
             return
-        self._end_queue(link, has_end=self._rng.random() < 0.7)
+        self._lose_data_in_flight(link, has_end=self._rng.random() < 0.7)
         link.is_broken = True
-        self._schedule.after(self._rng.uniform(0, 0.2), self._notice_end, link, link.epoch)
+        self._schedule.after(self._rng.uniform(0, 0.2), self._report_closed, link, link.epoch)
 
-    def _end_queue(self, link: _Link, *, has_end: bool) -> None:
+    def _lose_data_in_flight(self, link: _Link, *, has_end: bool) -> None:
+        """Drop a connection's unsent messages, and a random number of the newest ones in flight.
+
+        With `has_end`, the receiver learns after the surviving messages that the connection is closed.
+        """
         link.outbox = Outbox()
         link.is_sending = False
         for _ in range(self._rng.randint(0, len(link.queue))):
             link.queue.pop()
         if has_end:
-            self._push(link, None)
+            self._put_in_flight(link, None)
 
     # ---- opening and closing connections
 
@@ -365,7 +377,7 @@ class Network:
         host.speakers[link.sender] = epoch
         host.received_bytes[link.sender] = host.partial_bytes[link.sender] = 0
         if link.sender not in host.links:
-            self._link(host, link.sender)
+            self._add_link(host, link.sender)
         self.dial(host.links[link.sender])
         host.events.hello_received(link.hello)
         self._schedule.after(self._delay_s(link.receiver, link.sender), self._accepted, link, epoch)
@@ -391,7 +403,7 @@ class Network:
         self._trace.note("up", link.sender, link.receiver)
         host.events.connected(link.receiver)
 
-    def _notice_end(self, link: _Link, epoch: int) -> None:
+    def _report_closed(self, link: _Link, epoch: int) -> None:
         """Tell the sending node that its connection has been closed."""
         host = self._hosts.get(link.sender)
         if host is not None and self._is_current(link):
@@ -406,18 +418,24 @@ class Network:
         self._dial_later(link)
 
     def _is_current(self, link: _Link) -> bool:
+        """Return whether this link belongs to its sender's running process, and has not been replaced or removed."""
         host = self._hosts.get(link.sender)
         return host is not None and host.links.get(link.receiver) is link
 
     # ---- sending and delivering messages
 
     def send(self, link: _Link, message: Message) -> None:
+        """Send a message, or drop it if the connection is down or broken.
+
+        On a slow link, messages wait in the outbox for bandwidth. Urgent ones skip it, unless they are behind other
+        data in deep buffers.
+        """
         if link.state != UP or (type(message) is FileFetch and link.sender in self.starved_of_files):
             return
         if self.black_holes and (link.sender, link.receiver) in self.black_holes and _is_large(message):
             link.is_broken = True
-        if link.is_broken or (self._blocked and self._is_deaf(link)):
-            self._stick(link)
+        if link.is_broken or (self._blocked and self._is_blocked_either_way(link)):
+            self._start_ack_timeout(link)
             if link.is_broken:
                 return
         if self._last_message is not message:
@@ -427,12 +445,12 @@ class Network:
         if (host := self._hosts.get(link.sender)) is not None:
             host.sent_bytes += len(payload)
         if not self.wires:
-            self._push(link, payload)
+            self._put_in_flight(link, payload)
             return
         wire = self.wires[link.sender, link.receiver]
         priority = priority_of(message)
         if priority == FramePriority.URGENT and not (wire.is_deep and link.is_sending):
-            self._push(link, payload)
+            self._put_in_flight(link, payload)
         else:
             link.outbox.put(FramePriority.URGENT if wire.is_deep else priority, [payload])
             link.written_s = self._schedule.moment_s
@@ -459,12 +477,12 @@ class Network:
 
     def _sent(self, link: _Link, epoch: int, payload: bytes) -> None:
         if link.epoch == epoch and link.is_sending:
-            self._push(link, payload)
+            self._put_in_flight(link, payload)
             self._send_next(link, epoch)
 
     def _part_arrives(self, link: _Link, epoch: int, size_bytes: int) -> None:
         host = self._hosts.get(link.receiver)
-        if link.epoch == epoch and link.is_sending and host is not None and not self._is_deaf(link):
+        if link.epoch == epoch and link.is_sending and host is not None and not self._is_blocked_either_way(link):
             host.loop.deliver(self._receiving, host, link.sender, epoch, size_bytes)
 
     def _receiving(self, host: _Host, sender: str, epoch: int, size_bytes: int) -> None:
@@ -472,11 +490,12 @@ class Network:
             host.partial_bytes[sender] += size_bytes
             host.events.receiving(sender)
 
-    def _is_deaf(self, link: _Link) -> bool:
+    def _is_blocked_either_way(self, link: _Link) -> bool:
         """Return whether either direction is blocked, so that TCP acknowledges nothing that is sent now."""
         return self.is_blocked(link.sender, link.receiver) or self.is_blocked(link.receiver, link.sender)
 
-    def _push(self, link: _Link, payload: bytes | None) -> None:
+    def _put_in_flight(self, link: _Link, payload: bytes | None) -> None:
+        """Schedule the arrival of a message, after all earlier ones. A payload of None closes the connection."""
         arrival_s = self._schedule.moment_s + self._delay_s(link.sender, link.receiver)
         if arrival_s < link.last_arrival_s:
             arrival_s = link.last_arrival_s
@@ -484,7 +503,7 @@ class Network:
         link.queue.append((arrival_s, payload))
         self._schedule.at(arrival_s, self._arrive, link, link.epoch)
 
-    def _stick(self, link: _Link) -> None:
+    def _start_ack_timeout(self, link: _Link) -> None:
         """Start the timer after which the kernel closes a connection with unacknowledged data (TCP_USER_TIMEOUT)."""
         if not link.is_stuck:
             link.is_stuck = True
@@ -493,7 +512,7 @@ class Network:
     def _give_up(self, link: _Link, epoch: int) -> None:
         if link.epoch == epoch and link.is_stuck:
             link.is_broken = True
-            self._notice_end(link, epoch)
+            self._report_closed(link, epoch)
 
     def _arrive(self, link: _Link, epoch: int) -> None:
         """Deliver the messages that are due. While this direction is blocked, they stay queued for retransmission."""
@@ -524,6 +543,7 @@ class Network:
 
     def _delay_s(self, sender: str, receiver: str) -> float:
         low, high = self.slow_ways.get((sender, receiver), self.delays_s) if self.slow_ways else self.delays_s
+        # If no fault has changed the default delays, a slow link's own profile applies.
         if self.wires and high == DELAYS_S[1]:
             low, high = self.wires[sender, receiver].delays_s
         return low + (high - low) * self._rng.random()

@@ -1,6 +1,8 @@
 """Runs the product's real `Node` on a simulated disk, network, clock and backup store.
 
 `SimNode.start` starts a process and `SimNode.end` ends it. The disk persists from one process to the next.
+cluster.py creates and restarts the nodes, and the faults change their attributes. This module also connects each
+process to the checkers, which see the messages that it sends and its state after each iteration of its loop.
 """
 
 import random
@@ -70,7 +72,7 @@ PEERS_WAIT_S: Final = 4.0
 # An fsync takes a time in this range, which is long enough that faults often strike while an entry is in flight.
 SYNC_S: Final = (0.0002, 0.03)
 # These message types make up most of the traffic. For speed, `_sending` checks them only against the Raft invariants.
-_MOST: Final = (Heartbeat, HeartbeatReply, AppendEntries, AppendReply, Ping, Pong)
+_FREQUENT_MESSAGES: Final = (Heartbeat, HeartbeatReply, AppendEntries, AppendReply, Ping, Pong)
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,11 +106,13 @@ class SimNode:
         self.process: SimProcess | None = None
         # The shortest and the longest duration of an fsync on this disk.
         self.sync_s = SYNC_S
+        # The monotonic clock of each process runs fast or slow by up to this fraction.
         self.clock_drift = 0.0
         # How far this machine's wall clock is ahead of the true time.
         self.wall_offset_ns = 0
         # The simulated time at which the wall clock was last corrected.
         self.clock_right_s = float("-inf")
+        # The node's setting `[clocks] error_max_s`.
         self.clock_error_max_s = 10.0
         # The row of the account whose balance a fault has corrupted in memory, if any.
         self.altered_row: int | None = None
@@ -118,7 +122,7 @@ class SimNode:
         self.is_threatened = False
         # Whether a write was misdirected or a bit flipped on the disk since the node last started.
         self.has_stray_write = False
-        # The number of the node's start (`starts`) during which a write was last misdirected.
+        # The value of `starts` when a write was last misdirected, or 0 if none was.
         self.stray_write_start = 0
         # True if the node needs a new disk, because damage keeps it from starting or has stopped it too often.
         self.is_corrupt = False
@@ -137,6 +141,7 @@ class SimNode:
         self.on_end: Callable[[bool], None] = lambda _may_start: None
         # Why the node's latest process ended.
         self.last_words = ""
+        # How many processes this node has started.
         self.starts = 0
         self.rng = random.Random(seed)
         # Half of the nodes pad their sealed files with up to 6 bytes, so nodes often encode the same rows differently.
@@ -162,8 +167,9 @@ class SimNode:
         loop.deliver(self._open, process)
 
     def _open(self, process: SimProcess) -> None:
+        """Open the disk and start the node. Corruption is a violation, unless a fault has damaged this node."""
         try:
-            self._join(process, self._open_disk(process))
+            self._start_raft_and_server(process, self._open_disk(process))
         except CorruptionError as error:
             if not self.is_damaged and self.altered_row is None:
                 raise self.world.invariants.trace.violated(
@@ -199,6 +205,7 @@ class SimNode:
             world.schedule.after(0.0, partial(self._end_if_running, process, "has repaired a file", is_corrupt=False))
 
     def _end_if_running(self, process: SimProcess, why: str, is_corrupt: bool) -> None:
+        """End `process`, unless it has ended already. With `is_corrupt`, the node stays down afterwards."""
         if self.process is process:
             self.is_corrupt = is_corrupt
             self.world.invariants.counts.refusals += is_corrupt
@@ -211,6 +218,7 @@ class SimNode:
             trigger()
 
     def _open_disk(self, process: SimProcess) -> WatchedFiles:
+        """Open the node's files, attach the hooks for faults, and check that nothing durable has been lost."""
         invariants = self.world.invariants
         self.begins("start")
         stored = WatchedFiles.open(self.disk, self.world.settings.replica, self._stored_parts(process))
@@ -242,7 +250,7 @@ class SimNode:
             raft=WatchedRaft,
             raft_parts=raft_parts,
             steps=lambda _loop: SimSteps(self._host(process)),
-            scrubber=partial(WatchedScrubbing, name=self.name, invariants=invariants, on_whole=self._note_whole),
+            scrubber=partial(WatchedScrubbing, name=self.name, invariants=invariants, on_whole=self._note_repaired),
             fetcher=partial(
                 WatchedFetcher,
                 invariants=invariants,
@@ -253,6 +261,7 @@ class SimNode:
         )
 
     def _ask_to_lead(self, process: SimProcess) -> None:
+        """Make the leader that `process` follows hand over to this node."""
         for member in self.world.nodes:
             if member is not self and member.name == process.raft.leader:
                 self.world.schedule.after(0.0, member.hand_over, self.name)
@@ -280,12 +289,13 @@ class SimNode:
             stall_s=round(step_aside_s) + STALL_MORE_S,
         )
 
-    def _join(self, process: SimProcess, stored: WatchedFiles) -> None:
+    def _start_raft_and_server(self, process: SimProcess, stored: WatchedFiles) -> None:
+        """Build the running parts of the process on its opened files, with the checkers listening in."""
         world = self.world
         loop = process.loop
         options = self._raft_options(process)
         timing_checker = process.timing_checker = TimingChecker(options, world.invariants.trace, loop.reading)
-        asides = StepAsideChecker(self.name, world.invariants.trace, world.invariants.counts)
+        step_aside_checker = StepAsideChecker(self.name, world.invariants.trace, world.invariants.counts)
 
         def received(peer: str, message: Message) -> None:
             if peer not in process.raft._engine.forks.peers:
@@ -296,7 +306,7 @@ class SimNode:
             if isinstance(message, HeartbeatReply | AppendReply):
                 timing_checker.answered(process.raft, peer, message)
             elif isinstance(message, Ping):
-                asides.received(peer, message)
+                step_aside_checker.received(peer, message)
 
         def hung_up(peer: str) -> None:
             timing_checker.hung_up(process.raft, peer)
@@ -317,7 +327,7 @@ class SimNode:
         )
         process.replica = WatchedReplica(stored, options, self._running_parts(process, parts))
         process.raft = raft = process.replica.raft
-        raft.watch_asides(asides.stepping_aside)
+        raft.watch_asides(step_aside_checker.stepping_aside)
         raft.watch_desertions(self._deserting)
         raft.on_propose = partial(self._proposing, process)
         raft.on_activity = self.begins
@@ -334,15 +344,16 @@ class SimNode:
         self.world.invariants.counts.desertions += 1
 
     def _proposing(self, process: SimProcess, payload: bytes) -> None:
+        """Check the timestamp of a proposed command, or report a proposal that opens the ledger for writes."""
         epoch = process.replica.machine.epoch
-        after, command = advance(epoch, payload)
+        next_epoch, command = advance(epoch, payload)
         # Check timestamps only if the ledger is open for writes. A standby's commands keep the primary's timestamps.
         if epoch.is_open and command is not None:
             clocks.check(
                 self.world.invariants.trace, self, command, self._true_ns(), suspended_s=process.loop.suspended_s
             )
-        elif after.is_open and not epoch.is_open:
-            self.world.site.on_open(process.replica.ledger.time, after)
+        elif next_epoch.is_open and not epoch.is_open:
+            self.world.site.on_open(process.replica.ledger.time, next_epoch)
 
     def _make_node(self, process: SimProcess) -> Node:
         """Build the product's real `Node`, with its requests and answers recorded in the history."""
@@ -350,6 +361,7 @@ class SimNode:
         site = self.world.site
 
         def state() -> tuple[int, int, int]:
+            """Return the ledger time, the applied index, and a count that rises if a query may be interrupted."""
             jobs = process.replica.query_jobs.count + process.replica.write_jobs.count
             waits = jobs + process.node.service.reads.interruption_count
             return process.replica.ledger.time, process.raft.applied_index, waits
@@ -372,7 +384,7 @@ class SimNode:
         )
         return Node(config, self.name, process.replica, parts, ExitStack())
 
-    def _note_whole(self) -> None:
+    def _note_repaired(self) -> None:
         """Mark the disk as undamaged again, because scrubbing has repaired all of its damage."""
         if self.is_damaged:
             self.world.invariants.trace.note("whole again", self.name)
@@ -439,6 +451,7 @@ class SimNode:
         ) from error
 
     def after_iteration(self, process: SimProcess) -> None:
+        """End the process if it has crashed during its last loop iteration, and otherwise check its new state."""
         if process is not self.process:
             return
         if process.loop.has_crashed:
@@ -455,15 +468,16 @@ class SimNode:
         self.crashes_by_power_loss = is_power_lost
         self.disk.interrupt(after, PowerLossError())
 
-    def _cut(self) -> None:
+    def _mark_crashed(self) -> None:
         if self.process is not None:
             self.process.loop.has_crashed = True
 
     def _sending(self, receiver: str, message: Message) -> None:
+        """Check an outgoing message. If it begins the fetch of a snapshot, fire any fault that waits for that."""
         process = self.process
         if process is not None:
             self.world.invariants.sending(process, receiver, message)
-            if isinstance(message, _MOST):
+            if isinstance(message, _FREQUENT_MESSAGES):
                 return
             process.timing_checker.sending(message)
             if isinstance(message, CHECKED_MESSAGES):
@@ -472,7 +486,7 @@ class SimNode:
                 self.begins(FETCH)
 
     def _new_disk(self, seed: int) -> SimDisk:
-        return SimDisk(seed, on_delay=self._disk_delayed, on_interruption=self._cut)
+        return SimDisk(seed, on_delay=self._disk_delayed, on_interruption=self._mark_crashed)
 
     def wipe(self) -> None:
         """End the node's process, and replace its disk with an empty one."""

@@ -1,4 +1,8 @@
-"""Defines the in-memory state of a simulated node's process, and a state machine that reports to the checks."""
+"""Defines the in-memory state of a simulated node's process, and a state machine that reports to the checks.
+
+node.py creates a `SimProcess` at each start of a node. A class named `Watched...` is a subclass of one of the product's
+classes, with hooks for the simulator's faults and checks.
+"""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Final
@@ -29,6 +33,7 @@ from raftpay_lab.sim.world.sockets import ConnectedLoop
 if TYPE_CHECKING:
     from raftpay.native.applying import TransferCommand
 
+# The command version of an imaginary next release, to which the `upgrade` fault moves a node.
 NEXT_COMMAND_VERSION: Final = COMMAND_VERSION + 1
 
 
@@ -49,6 +54,8 @@ class _NumberedSnapshot(ReplicaSnapshot):
 
 
 class WatchedMachine(LedgerStateMachine):
+    """The ledger's state machine, which reports each applied entry and each loaded snapshot to `invariants`."""
+
     def __init__(self, ledger: Ledger, archive: Archive, process: "SimProcess", invariants: RaftInvariants) -> None:
         super().__init__(ledger, archive)
         self._process = process
@@ -59,17 +66,19 @@ class WatchedMachine(LedgerStateMachine):
         return _NumberedSnapshot(super().snapshot(), self._process.applied_index)
 
     def load(self, chunks: Iterable[bytes]) -> Callable[[], object]:
+        """Read a `_NumberedSnapshot`, and return the function that makes it the current state and reports that."""
         stream = iter(chunks)
         index = int.from_bytes(next(stream), "big")
-        become = super().load(stream)
+        install = super().load(stream)
 
-        def watched() -> object:
-            was = become()
+        def install_and_report() -> object:
+            result = install()
+            # A snapshot that is loaded after the start has been fetched from a leader.
             self._invariants.counts.snapshots_installed += self._process.is_open
             self._invariants.restored(self._process, index, self._observed_ledger.state_digest())
-            return was
+            return result
 
-        return watched
+        return install_and_report
 
     def _decode(self, index: int, payload: bytes) -> "Command | TransferCommand":
         """Decode a command. The simulated next release changes only the version byte, so reset that byte first."""
@@ -94,6 +103,8 @@ class WatchedFiles(StoredReplica):
 
 
 class WatchedReplica(Replica):
+    """A running replica whose parts have the simulator's instrumented types."""
+
     raft: WatchedRaft
     scrubber: WatchedScrubbing
 
@@ -117,10 +128,13 @@ class SimProcess:
         self.node: Node
         # This is false until the process has opened its storage and joined the cluster.
         self.is_open = False
+        # The commit index and the role that the invariants have last checked. Every log begins with entry 1, which the
+        # Raft library creates itself and which is never applied to the ledger.
         self.commit_seen = 1
         self.role_seen = "follower"
         # The node's role, term, commit index and membership index at the last check of the invariants.
         self.state_seen: tuple[RaftRole, int, int, int] | None = None
+        # The last log index that the state machine has applied, or loaded from a snapshot.
         self.applied_index = 1
         # The incarnation (random id) that the data directory had when this process started.
         self.first_incarnation = 0

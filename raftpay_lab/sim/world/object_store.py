@@ -2,7 +2,9 @@
 
 Only the S3 requests are simulated. The product's real `BucketStore` interprets the replies, so the simulator also finds
 bugs in that class. A node's worker thread runs in steps, and all requests of one step take effect at the same moment.
-If the route has a steady latency, the step then lasts one such round trip for each request that waited for another.
+With a `latency_s`, the step then lasts that long for each request in sequence, and parallel requests overlap.
+
+backup_scenario.py gives each cluster a `StoreRoute`. "The library" below is the S3 client that `SimRequests` replaces.
 """
 
 import random
@@ -22,6 +24,7 @@ from raftpay_lab.sim.world.runtime import SimScheduler, SimSteps, ThreadHost
 
 # The store stays healthy, or keeps failing in one way, for a time in this range.
 CONDITION_S: Final = (0.2, 3.0)
+# A step of a backup thread is delayed by a time in QUICK_S, or in SLOW_S if the store is slow or does not answer.
 QUICK_S: Final = (0.001, 0.03)
 SLOW_S: Final = (0.2, 2.0)
 # A write whose reply was lost may still take effect up to this long after it was sent.
@@ -34,6 +37,7 @@ WRONG_PAGE_SHARE: Final = 0.7
 PAGE_KEYS: Final = 16
 # A full store still accepts objects up to this size, so a standby can record its promotion but no log block fits.
 FULL_OBJECT_BYTES_MAX: Final = 300
+# The key in `StoreRoute.cuts` for an outage that affects every node.
 EVERYONE: Final = "all nodes"
 
 # Maps each bucket's URL to its objects, which are keyed by name.
@@ -58,7 +62,8 @@ class StoreCondition(Enum):
     FULL = "507 to writes of large objects, and well otherwise"
 
 
-# In these conditions every request fails, with the given HTTP status and S3 error code.
+# In these conditions every request fails, with the given HTTP status and S3 error code. The status 0 means that no
+# reply came.
 OUTAGES: Final = {
     StoreCondition.THROTTLING: (HTTPStatus.SERVICE_UNAVAILABLE, "SlowDown"),
     StoreCondition.AWAY: (0, ""),
@@ -83,21 +88,24 @@ class RequestClock:
 
     def map_in_parallel(self, work: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
         """Stand in for `parallel_map`: work on the items in order, but count the time as if threads shared them."""
-        free_s = [self.waited_s] * THREADS
+        thread_free_at_s = [self.waited_s] * THREADS
         results = []
         try:
             for item in items:
-                self.waited_s = min(free_s)
-                thread = free_s.index(self.waited_s)
+                self.waited_s = min(thread_free_at_s)
+                thread = thread_free_at_s.index(self.waited_s)
                 results.append(work(item))
-                free_s[thread] = self.waited_s
+                thread_free_at_s[thread] = self.waited_s
         finally:
-            self.waited_s = max(self.waited_s, *free_s)
+            self.waited_s = max(self.waited_s, *thread_free_at_s)
         return results
 
 
 class StoreRoute:
-    """One cluster's connection to the backup store. A higher `healthy_weight` makes random failures rarer."""
+    """One cluster's connection to the backup store.
+
+    The healthy condition gets `healthy_weight` extra chances in each random draw. A weight of 0 turns failures off.
+    """
 
     def __init__(
         self,
@@ -118,13 +126,15 @@ class StoreRoute:
         self._conditions = [StoreCondition.WELL] * healthy_weight + [
             condition for condition in StoreCondition if condition is not StoreCondition.FULL
         ]
+        # The condition that was drawn last, which holds until the simulated time `_until_s`.
         self._condition = StoreCondition.WELL
         self._until_s = 0.0
         # If true, random failures are turned off. The outages in `cuts` still apply.
         self.is_sound = not healthy_weight
         # The lasting outages, keyed by the name of the affected node or by EVERYONE.
         self.cuts: dict[str, StoreCondition] = {}
-        # For this long after this cluster has claimed a ledger, every listing of a log's tail has an error inside.
+        # After this cluster has recorded itself as a ledger's successor (the object `heir`), listings of the newest log
+        # blocks (`.tail`) come back empty for `tail_unlisted_s`, as after an error inside a 200.
         self.tail_unlisted_s = 0.0
         self.tail_unlisted_until_s = 0.0
         # The names of the objects that this cluster has tried to write or remove.
@@ -134,7 +144,7 @@ class StoreRoute:
         """Return the store, threads and clock through which the named node reaches the backup."""
         return BackupEnvironment(
             open_store=partial(self.open_store, name=name),
-            threads=lambda _loop: SimSteps(host, partial(self._lasts_s, name), lambda: self.clock.waited_s),
+            threads=lambda _loop: SimSteps(host, partial(self._draw_step_delay_s, name), lambda: self.clock.waited_s),
             clock_ns=self.clock_ns,
             knock=knock,
         )
@@ -156,7 +166,7 @@ class StoreRoute:
             or (StoreCondition.WELL if self.is_sound else self._condition)
         )
 
-    def _lasts_s(self, name: str) -> float:
+    def _draw_step_delay_s(self, name: str) -> float:
         return self.rng.uniform(*(SLOW_S if self.condition(name) in _SLOW else QUICK_S))
 
 
@@ -169,6 +179,7 @@ class SimRequests:
         self._name = name
 
     def put(self, name: str, data: bytes, *, has_checksum: bool) -> None:
+        """Store an object, unless its name is taken. All writes to a backup are conditional in this way."""
         route = self._route
         condition = self._condition()
         route.changes.append(name)
@@ -176,7 +187,7 @@ class SimRequests:
             route.schedule.after(
                 route.rng.choice([0.0, LATE_S]) * route.rng.random(), self._objects.setdefault, name, data
             )
-        _check(condition)
+        _raise_if_outage(condition)
         if condition is StoreCondition.CONFLICTS:
             raise S3ReplyError(HTTPStatus.CONFLICT, "ConditionalRequestConflict")
         if condition is StoreCondition.FULL and len(data) > FULL_OBJECT_BYTES_MAX:
@@ -191,7 +202,7 @@ class SimRequests:
             raise S3ReplyError(HTTPStatus.PRECONDITION_FAILED, "PreconditionFailed")
 
     def get(self, name: str) -> bytes:
-        _check(self._condition())
+        _raise_if_outage(self._condition())
         if name not in self._objects:
             raise S3ReplyError(HTTPStatus.NOT_FOUND, "NoSuchKey")
         return self._objects[name]
@@ -200,16 +211,17 @@ class SimRequests:
         self.get(name)
 
     def pages(self, folder: str, after: str) -> Iterator[Mapping[str, int]]:
+        """Yield the sizes by name of the objects in `folder` whose names sort after `after`, a page at a time."""
         prefix = f"{folder}/"
         names = sorted(name for name in self._objects if name.startswith(prefix) and name > prefix + after)
         for first in range(0, len(names) or 1, PAGE_KEYS):
             condition = self._condition()
-            if self._is_read_as_end(condition, folder):
+            if self._looks_like_end_of_listing(condition, folder):
                 return
-            _check(condition)
+            _raise_if_outage(condition)
             yield {name: len(self._objects[name]) for name in names[first : first + PAGE_KEYS]}
 
-    def _is_read_as_end(self, condition: StoreCondition, folder: str) -> bool:
+    def _looks_like_end_of_listing(self, condition: StoreCondition, folder: str) -> bool:
         """Return whether the library takes the reply for an empty last page."""
         route = self._route
         if route.schedule.now_s < route.tail_unlisted_until_s and folder.endswith(".tail"):
@@ -220,7 +232,7 @@ class SimRequests:
 
     def delete(self, name: str) -> None:
         self._route.changes.append(name)
-        _check(self._condition())
+        _raise_if_outage(self._condition())
         self._objects.pop(name, None)
 
     def _condition(self) -> StoreCondition:
@@ -231,6 +243,6 @@ class SimRequests:
         return rng.choice(_FLAKES) if condition is StoreCondition.FLAKY and rng.random() < FLAKY_SHARE else condition
 
 
-def _check(condition: StoreCondition) -> None:
+def _raise_if_outage(condition: StoreCondition) -> None:
     if condition in OUTAGES:
         raise S3ReplyError(*OUTAGES[condition], f"the target answers {condition.value}")

@@ -1,4 +1,8 @@
-"""A stand-in for the Parquet store, a hundred times faster, for simulations and tests that are not about Parquet."""
+"""A stand-in for the Parquet store, a hundred times faster, for simulations and tests that are not about Parquet.
+
+A `TableStore` turns the rows of one sealed segment of history into the bytes of a file, and back. Here a file is a
+crc32c of 4 bytes, followed by a `_File` in msgpack.
+"""
 
 import msgspec
 import numpy as np
@@ -10,7 +14,11 @@ from raftpay.history.parquet.store import ExpectedRows
 
 
 class _File(msgspec.Struct, frozen=True, array_like=True):
+    """The content of a sealed file. `texts` and `numbers` hold the columns by name."""
+
+    # The file's metadata, which the store keeps without interpreting it.
     about: dict[str, str]
+    # The number of the first row.
     first: int
     texts: dict[str, list[str]]
     numbers: dict[str, bytes]
@@ -33,16 +41,21 @@ class PlainStore:
         return crc32c(body).to_bytes(4, "little") + body
 
     def about(self, name: str, data: bytes) -> dict[str, str]:
+        """Return the metadata that `encode` was given. `name` is used only in error messages."""
         return _read(name, data).about
 
     def decode(self, name: str, data: bytes, rows: ExpectedRows) -> TableColumns:
         file = _read(name, data)
         table = rows.table
-        numbers = {number: np.frombuffer(file.numbers[number], dtype) for number, dtype in table.numbers.items()}
-        found = TableColumns(table, file.first, file.texts, numbers)
-        if (found.first, len(found)) != (rows.first, rows.count):
-            raise CorruptionError(f"{name}: has {len(found)} rows from {found.first} on, expected {rows}", files=[name])
-        return found
+        numbers = {
+            column_name: np.frombuffer(file.numbers[column_name], dtype) for column_name, dtype in table.numbers.items()
+        }
+        columns = TableColumns(table, file.first, file.texts, numbers)
+        if (columns.first, len(columns)) != (rows.first, rows.count):
+            raise CorruptionError(
+                f"{name}: has {len(columns)} rows from {columns.first} on, expected {rows}", files=[name]
+            )
+        return columns
 
     def rest(self) -> None:
         """Do nothing, because this store holds no resources."""

@@ -44,6 +44,7 @@ class SimScheduler:
         self.running: NodeLoop | None = None
         # The loop that asyncio regards as running, which is the loop of the latest iteration.
         self.entered: NodeLoop | None = None
+        # Each event is (time, sequence number, callback, arguments). `_count` supplies the numbers, which break ties.
         self._heap: list[tuple[float, int, Callback, tuple[object, ...]]] = []
         self._count = 0
 
@@ -53,6 +54,7 @@ class SimScheduler:
         return self.now_s if self.running is None else self.now_s + self.running.spent_s
 
     def at(self, when_s: float, callback: Callback, *args: object) -> None:
+        """Schedule a callback for the simulated time `when_s`, or for now if that time has passed."""
         self._count += 1
         now_s = self.now_s
         heappush(self._heap, (when_s if when_s > now_s else now_s, self._count, callback, args))
@@ -64,13 +66,13 @@ class SimScheduler:
     def run_until(self, end_s: float, is_over: Callable[[], bool]) -> None:
         """Run events until the time `end_s`, or until `is_over()` is true, which is asked every CHECK_EVERY events."""
         heap = self._heap
-        left = 0
+        events_until_check = 0
         while heap and heap[0][0] <= end_s:
-            if left == 0:
+            if events_until_check == 0:
                 if is_over():
                     return
-                left = CHECK_EVERY
-            left -= 1
+                events_until_check = CHECK_EVERY
+            events_until_check -= 1
             self.now_s, _, callback, args = heappop(heap)
             callback(*args)
         if not is_over():
@@ -131,6 +133,7 @@ class NodeLoop(asyncio.AbstractEventLoop):
         # Events such as messages and timers wait here while the loop is busy or paused.
         self._inbox: deque[tuple[Callback, tuple[object, ...]]] = deque()
         self._busy_until_s = 0.0
+        # Whether a call of `_wake` is already scheduled.
         self._is_wake_due = False
         # The simulated time that has passed within the current iteration.
         self.spent_s = 0.0
@@ -142,6 +145,7 @@ class NodeLoop(asyncio.AbstractEventLoop):
         # The number of active suspends, which may overlap, and the time at which the first of them began.
         self._suspend_count = 0
         self._suspended_at_s = 0.0
+        # The timers that fell due during a suspend, each with its deadline on the monotonic clock.
         self._held_timers: list[tuple[SimHandle, float]] = []
         self.is_paused = False
         self.is_dead = False
@@ -158,7 +162,7 @@ class NodeLoop(asyncio.AbstractEventLoop):
             return
         if self.is_paused or self._inbox or schedule.now_s < self._busy_until_s:
             self._inbox.append((callback, args))
-            self._arm()
+            self._schedule_wake()
             return
         ready = self._ready
         schedule.running = self
@@ -190,10 +194,13 @@ class NodeLoop(asyncio.AbstractEventLoop):
 
     def resume(self) -> None:
         self.is_paused = self._suspend_count > 0
-        self._arm()
+        self._schedule_wake()
 
     def suspend(self, *, stops_boot_clock: bool) -> Callable[[], None]:
-        """Pause the process, and stop its monotonic clock and its timers. Return the function that ends the suspend."""
+        """Pause the process, and stop its monotonic clock and its timers. Return the function that ends the suspend.
+
+        This simulates a machine that sleeps. With `stops_boot_clock`, CLOCK_BOOTTIME stops too, as in a paused VM.
+        """
         if not self._suspend_count:
             self._suspended_at_s = max(self._schedule.now_s, self._busy_until_s)
         self._suspend_count += 1
@@ -215,9 +222,11 @@ class NodeLoop(asyncio.AbstractEventLoop):
         return end
 
     def boot_clock_ns(self) -> int:
+        """Return CLOCK_BOOTTIME, which is the monotonic clock plus the suspends that did not stop the boot clock."""
         return int((self.time() + (self.suspended_s - self._boot_missed_s) * self.rate) * 1e9)
 
     def die(self) -> None:
+        """End the process at once: drop its pending events, and close its tasks."""
         self.is_dead = True
         self._inbox.clear()
         self._ready.clear()
@@ -232,23 +241,25 @@ class NodeLoop(asyncio.AbstractEventLoop):
         self.stalls = (readings, seconds)
 
     def spend(self, seconds: float) -> None:
+        """Make the current iteration take this many seconds longer, as blocking work would."""
         self.spent_s += seconds
 
-    def _arm(self) -> None:
+    def _schedule_wake(self) -> None:
         if self._inbox and not self._is_wake_due and not self.is_paused:
             self._is_wake_due = True
             self._schedule.at(self._busy_until_s, self._wake)
 
     def _wake(self) -> None:
+        """Handle all waiting events in one iteration, if the loop is free now."""
         self._is_wake_due = False
         if self.is_dead or self.is_paused or not self._inbox:
             return
         if self._schedule.now_s < self._busy_until_s:
-            self._arm()
+            self._schedule_wake()
             return
         callbacks = list(self._inbox)
         self._inbox.clear()
-        self.deliver(_do_all, callbacks)
+        self.deliver(_run_callbacks, callbacks)
 
     # ---- methods that asyncio and the node's code call
 
@@ -281,9 +292,10 @@ class NodeLoop(asyncio.AbstractEventLoop):
         return handle
 
     def _set_timer(self, handle: SimHandle, when: float) -> None:
-        self._schedule.at((when - self.offset_s) / self.rate, self._due, handle, when)
+        self._schedule.at((when - self.offset_s) / self.rate, self._fire_timer, handle, when)
 
-    def _due(self, handle: SimHandle, when: float) -> None:
+    def _fire_timer(self, handle: SimHandle, when: float) -> None:
+        """Run a timer, unless a suspend holds it back or has postponed its deadline `when` since it was set."""
         if handle.callback is None:
             return
         if self._suspend_count:
@@ -318,7 +330,7 @@ class NodeLoop(asyncio.AbstractEventLoop):
             raise AssertionError(f"unhandled on a simulated loop: {context}")
 
 
-def _do_all(callbacks: Iterable[tuple[Callback, tuple[object, ...]]]) -> None:
+def _run_callbacks(callbacks: Iterable[tuple[Callback, tuple[object, ...]]]) -> None:
     for callback, args in callbacks:
         callback(*args)
 
@@ -338,7 +350,10 @@ class ThreadHost:
 
 
 class SimSyncs:
-    """Replaces the fsync thread. The data becomes durable at a random moment, and the node is told some time later."""
+    """Replaces the fsync thread. The data becomes durable at a random moment, and the node is told some time later.
+
+    `lasts_s` returns the shortest and the longest duration of an fsync. `done` gets each finished job and its error.
+    """
 
     def __init__(
         self,
@@ -378,8 +393,9 @@ class SimSyncs:
 class SimSteps:
     """Replaces a worker thread. Each step of a job takes simulated time, and the process may end between two steps.
 
-    `lasts_s` returns the time until the next step takes effect. `waited_s` is a clock that advances while a step waits
-    for a server. That time passes after the step has taken effect.
+    A job is a generator, and a step is the work up to its next `yield`. `lasts_s` returns the delay before a step runs.
+    `waited_s` returns the total time spent waiting for the backup store. A step runs in an instant, and the thread then
+    idles for as long as that total has grown during the step.
     """
 
     def __init__(
@@ -388,12 +404,12 @@ class SimSteps:
         self._waited_s = waited_s
         self._host = host
         self._lasts_s = lasts_s or partial(host.rng.uniform, *STEP_S)
-        self._series: deque[tuple[Steps, StepsDone]] = deque()
+        self._jobs: deque[tuple[Steps, StepsDone]] = deque()
 
     def submit(self, steps: Steps, done: StepsDone) -> None:
-        self._series.append((steps, done))
-        if len(self._series) == 1:
-            self._later()
+        self._jobs.append((steps, done))
+        if len(self._jobs) == 1:
+            self._schedule_step()
 
     def stop(self) -> None:
         """Do nothing, because there is no real thread to stop."""
@@ -401,32 +417,32 @@ class SimSteps:
     def leave(self) -> None:
         """Do nothing, because there is no real thread to abandon."""
 
-    def _later(self) -> None:
+    def _schedule_step(self) -> None:
         self._host.schedule.after(self._lasts_s(), self._step)
 
     def _step(self) -> None:
         if self._host.loop.is_dead:
             return
-        steps, done = self._series[0]
-        began_s = self._waited_s()
-        then: Callable[[], None] = self._later
+        steps, done = self._jobs[0]
+        waited_before_s = self._waited_s()
+        proceed: Callable[[], None] = self._schedule_step
         try:
             next(steps)
         except StopIteration:
-            then = partial(self._end, done, None)
+            proceed = partial(self._end, done, None)
         except StorageError as failure:
-            then = partial(self._end, done, detached(failure))
+            proceed = partial(self._end, done, detached(failure))
         except PowerLossError:
             self._host.on_crash()
             return
-        if (waited_s := self._waited_s() - began_s) > 0:
-            self._host.schedule.after(waited_s, then)
+        if (waited_s := self._waited_s() - waited_before_s) > 0:
+            self._host.schedule.after(waited_s, proceed)
         else:
-            then()
+            proceed()
 
     def _end(self, done: StepsDone, error: StorageError | None) -> None:
-        self._series.popleft()
-        if self._series:
-            self._later()
+        self._jobs.popleft()
+        if self._jobs:
+            self._schedule_step()
         # Call `done` last. It may submit a job to the empty queue, and the lines above would start that job twice.
         self._host.loop.deliver(done, error)

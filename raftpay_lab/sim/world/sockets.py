@@ -14,6 +14,7 @@ from typing import Any, Final
 from raftpay.wire.tls import client_name
 from raftpay_lab.sim.world.runtime import NodeLoop, SimScheduler
 
+# By default, the one-way delay of a packet is in this range.
 WAY_S: Final = (0.0002, 0.0015)
 # Responses to the client at FAR_ADDRESS take FAR_S seconds longer, as if it were far away.
 FAR_ADDRESS: Final = "127.0.0.3:1"
@@ -28,7 +29,10 @@ MakeProtocol = Callable[[], asyncio.Protocol]
 
 
 class Socket(asyncio.Transport):
-    """One end of a simulated TCP connection. `host` is the process that owns it, and `other` is the far end."""
+    """One end of a simulated TCP connection.
+
+    `host` is the process that owns this end, `other` is the far end, and `peer` is the address of the far end.
+    """
 
     other: "Socket"
 
@@ -42,7 +46,8 @@ class Socket(asyncio.Transport):
         self._is_closed = False
         self._is_reading = True
         self._unread: list[bytes] = []
-        # All data that is written at the same simulated moment travels as one packet.
+        # All data that is written at the same simulated moment travels as one packet. `_packet_s` is that moment, or -1
+        # before the first write.
         self._packet: list[bytes] = []
         self._packet_s = -1.0
         # The simulated time at which the most recently written data arrives at the far end.
@@ -56,6 +61,7 @@ class Socket(asyncio.Transport):
             return
         now_s = self._net.schedule.now_s
         if self._packet_s == now_s:
+            # This list is already on its way, and is read only when it arrives.
             self._packet.append(data)
         else:
             self._packet = [data]
@@ -69,7 +75,7 @@ class Socket(asyncio.Transport):
         if not self._is_closed:
             self._is_closed = True
             self._net.carry(self, self.other.hear_end)
-            self.host.loop.call_soon(self._lose, None)
+            self.host.loop.call_soon(self._report_connection_lost, None)
 
     def is_closing(self) -> bool:
         return self._is_closed
@@ -91,6 +97,7 @@ class Socket(asyncio.Transport):
     def resume_reading(self) -> None:
         self._is_reading = True
         if self._unread:
+            # A read of no new bytes delivers the data that was held back.
             self.host.loop.call_soon(self._read, b"")
 
     # ---- methods that the simulated network calls
@@ -106,12 +113,13 @@ class Socket(asyncio.Transport):
         self.host.loop.deliver(self._read, packet[0] if len(packet) == 1 else b"".join(packet))
 
     def hear_end(self) -> None:
+        """Tell this end that the far end has closed or reset the connection."""
         self.host.loop.deliver(self._hear_end)
 
     def _hear_end(self) -> None:
         if not self._is_closed:
             self._is_closed = True
-            self._lose(ConnectionResetError("the other side has closed the connection"))
+            self._report_connection_lost(ConnectionResetError("the other side has closed the connection"))
 
     def _read(self, data: bytes) -> None:
         if self._protocol is None or self._is_closed:
@@ -127,7 +135,7 @@ class Socket(asyncio.Transport):
                 self.host.loop.spend(self._net.read_s)
             self._protocol.data_received(data)
 
-    def _lose(self, error: Exception | None) -> None:
+    def _report_connection_lost(self, error: Exception | None) -> None:
         self.host.sockets.pop(self, None)
         if self._protocol is not None:
             self._protocol.connection_lost(error)
@@ -141,6 +149,7 @@ class SocketHost:
         self.loop = loop
         # Creates the protocol for each accepted connection, or is None if the process does not listen.
         self.listener: MakeProtocol | None = None
+        # This dict is used as a set with a reproducible order.
         self.sockets: dict[Socket, None] = {}
 
 
@@ -159,7 +168,7 @@ class Sockets:
         self.blocked: set[str] = set()
         self._listening: dict[str, SocketHost] = {}
         # The addresses of machines without power, which neither accept nor refuse a connection.
-        self._dark: set[str] = set()
+        self._powered_off: set[str] = set()
         # For each machine that lost power, the far ends of its connections, which are reset when it returns.
         self._orphans: dict[str, list[Socket]] = {}
 
@@ -167,7 +176,7 @@ class Sockets:
         """Run a callback at the far end of a connection after the network delay, in order with all data sent before."""
         if sender.peer in self.blocked or sender.host.address in self.blocked:
             return
-        arrival_s = self.schedule.moment_s + self._way_s()
+        arrival_s = self.schedule.moment_s + self._draw_delay_s()
         if sender.peer == FAR_ADDRESS:
             arrival_s += FAR_S
         sender.arrival_s = arrival_s = max(arrival_s, sender.arrival_s)
@@ -176,7 +185,7 @@ class Sockets:
     def listen(self, host: SocketHost, listener: MakeProtocol) -> None:
         host.listener = listener
         self._listening[host.address] = host
-        self._dark.discard(host.address)
+        self._powered_off.discard(host.address)
         for orphan in self._orphans.pop(host.address, []):
             self.schedule.after(self._rng.uniform(0.0, RETRANSMIT_S), orphan.hear_end)
 
@@ -184,7 +193,7 @@ class Sockets:
         """Close all connections of a process that has ended. Any data that it had not read yet is lost."""
         self._listening.pop(host.address, None)
         if is_power_lost:
-            self._dark.add(host.address)
+            self._powered_off.add(host.address)
             self._orphans.setdefault(host.address, []).extend(socket.other for socket in host.sockets)
         else:
             for socket in host.sockets:
@@ -192,26 +201,31 @@ class Sockets:
         host.sockets.clear()
 
     def dial(self, host: SocketHost, address: str, dialled: "asyncio.Future[Socket]") -> None:
-        """Open a connection to `address`. As with a real kernel, a paused process still accepts connections."""
-        there = self._listening.get(address)
-        if address in self.blocked or (there is None and address in self._dark):
+        """Open a connection to `address`. As with a real kernel, a paused process still accepts connections.
+
+        The future `dialled` gets the new socket or a refusal. It never completes if the address is blocked or its
+        machine has no power.
+        """
+        server = self._listening.get(address)
+        if address in self.blocked or (server is None and address in self._powered_off):
             return
-        self.schedule.after(self._way_s(), self._reach, host, address, dialled)
+        self.schedule.after(self._draw_delay_s(), self._reach, host, address, dialled)
 
     def _reach(self, host: SocketHost, address: str, dialled: "asyncio.Future[Socket]") -> None:
-        there = self._listening.get(address)
-        if there is None or there.listener is None:
-            self.schedule.after(self._way_s(), host.loop.deliver, _refuse, dialled, address)
+        """Accept or refuse a connection attempt that has arrived at `address`, and send the answer back."""
+        server = self._listening.get(address)
+        if server is None or server.listener is None:
+            self.schedule.after(self._draw_delay_s(), host.loop.deliver, _refuse, dialled, address)
             return
         near = Socket(self, host, address)
-        far = Socket(self, there, host.address)
+        far = Socket(self, server, host.address)
         near.other = far
         far.other = near
-        there.sockets[far] = None
-        there.loop.deliver(lambda: far.connect(there.listener()))  # type: ignore[misc]  # it listens, as was asked above
-        self.schedule.after(self._way_s(), host.loop.deliver, _accept, dialled, near)
+        server.sockets[far] = None
+        server.loop.deliver(lambda: far.connect(server.listener()))  # type: ignore[misc]  # it listens, as was asked above
+        self.schedule.after(self._draw_delay_s(), host.loop.deliver, _accept, dialled, near)
 
-    def _way_s(self) -> float:
+    def _draw_delay_s(self) -> float:
         low, high = self.delays_s
         return low + (high - low) * self._rng.random()
 
@@ -224,6 +238,7 @@ def _refuse(dialled: "asyncio.Future[Socket]", address: str) -> None:
 def _accept(dialled: "asyncio.Future[Socket]", near: Socket) -> None:
     near.host.sockets[near] = None
     if dialled.done():
+        # The caller has stopped waiting for this connection.
         near.close()
     else:
         dialled.set_result(near)
@@ -241,7 +256,7 @@ class _Server:
 class ConnectedLoop(NodeLoop):
     """A simulated event loop that can also open and accept TCP connections."""
 
-    # This keeps `dial` from asking the real resolver.
+    # This keeps the product's connection code from looking up host names with the real resolver.
     knows_names: Final = True
 
     def __init__(self, sockets: Sockets, address: str, *, rate: float, offset_s: float) -> None:
@@ -253,12 +268,12 @@ class ConnectedLoop(NodeLoop):
     async def create_connection(  # type: ignore[override]  # as above
         self, protocol_factory: Any, host: Any = None, port: Any = None, *, local_addr: Any = None
     ) -> Any:
-        socket = await self._dialled(f"{host}:{port}")
+        socket = await self._dial(f"{host}:{port}")
         protocol = protocol_factory()
         socket.connect(protocol)
         return socket, protocol
 
-    def _dialled(self, address: str) -> "asyncio.Future[Socket]":
+    def _dial(self, address: str) -> "asyncio.Future[Socket]":
         dialled: asyncio.Future[Socket] = self.create_future()
         self._sockets.dial(self.host, address, dialled)
         return dialled
