@@ -48,9 +48,12 @@ REPLACED_S: Final = 15.0
 REPAIRED_S: Final = 30.0
 # Once a broken backup is due to be reported (REPORTED_S), the status must keep reporting it for this long.
 WATCHED_S: Final = 8.0
+# If nodes are restarted during an outage of the store, the time between two restarts is in this range.
 RESTARTS_S: Final = (5.0, 15.0)
 POLL_S: Final = 0.5
+# While waiting for a repair, the checker tries a restore at this interval.
 RESTORE_EVERY_S: Final = 2.0
+# The nodes get this long to report their status.
 ANSWER_S: Final = 0.05
 
 
@@ -73,12 +76,13 @@ class BackupHealthChecker:
         self._is_over = False
 
     def begin(self) -> None:
+        """Schedule the scenario's losses of objects, and its cuts between the shipping node and the store."""
         for at_s, kind in self._backup.scenario.losses:
             self._schedule.at(at_s, self._backup.lose, kind)
         for at_s, lasts_s in self._backup.scenario.shipper_cuts:
-            self._schedule.at(at_s, self._cut_alone, lasts_s)
+            self._schedule.at(at_s, self._cut_off_shipper, lasts_s)
 
-    def _cut_alone(self, lasts_s: float) -> None:
+    def _cut_off_shipper(self, lasts_s: float) -> None:
         if not self._is_over and (name := self._shipper()):
             self._cut(name)
             self._schedule.after(lasts_s, lambda: self._is_over or self._backup.route.cuts.pop(name, None))
@@ -88,7 +92,7 @@ class BackupHealthChecker:
         self._backup.route.cuts[name] = self._backup.scenario.cut
 
     def _shipper(self) -> str:
-        """Return the node that normally ships the log to the backup, which is the first follower by name."""
+        """Return the node that normally ships the log to the backup, which is the first follower by name, or ""."""
         return min((member.name for member in self._first.present() if member.role == "follower"), default="")
 
     def stop_faults(self) -> None:
@@ -109,16 +113,16 @@ class BackupHealthChecker:
             # With a lease, payments may stall while the store is unreachable, so pay only if there is no lease.
             if scenario.lease_s is None:
                 self._pay()
-            self._watch()
+            self._watch_outage()
         elif scenario.outage == SHIPPER:
-            self._wait_until_whole("the backup is repaired", REPAIRED_S)
+            self._wait_until_healthy("the backup is repaired", REPAIRED_S)
             self._cut(self._shipper())
             self._pay()
-            self._wait_until_whole("a node that cannot ship is replaced", REPLACED_S)
+            self._wait_until_healthy("a node that cannot ship is replaced", REPLACED_S)
         cuts.clear()
-        self._wait_until_whole("the backup is repaired", REPAIRED_S)
+        self._wait_until_healthy("the backup is repaired", REPAIRED_S)
 
-    def _watch(self) -> None:
+    def _watch_outage(self) -> None:
         """While the backup store is down, check that the status reports a problem if a restore would lose entries."""
         index = self._first.world.invariants.commit_max
         begun_s = self._schedule.now_s
@@ -128,25 +132,26 @@ class BackupHealthChecker:
                 restart_s += self._rng.uniform(*RESTARTS_S)
                 self._rng.choice(self._first.present()).end(why="restarted by its operator")
             self._wait(POLL_S)
-            if lasted_s > REPORTED_S and not self._complaint() and (lack := self._lack(index)):
-                raise self._trace.violated("a healthy status is true", f"for {lasted_s:.0f} s {lack}")
+            if lasted_s > REPORTED_S and not self._status_problem() and (problem := self._restore_problem(index)):
+                raise self._trace.violated("a healthy status is true", f"for {lasted_s:.0f} s {problem}")
 
-    def _wait_until_whole(self, promise: str, within_s: float) -> None:
+    def _wait_until_healthy(self, promise: str, within_s: float) -> None:
+        """Wait until the status is healthy and a restore is complete. After `within_s`, `promise` is violated."""
         index = self._first.world.invariants.commit_max
         end_s = self._schedule.now_s + within_s
-        while problem := self._complaint() or self._lack(index):
+        while problem := self._status_problem() or self._restore_problem(index):
             if self._schedule.now_s > end_s:
                 raise self._trace.violated(promise, f"after {within_s:.0f} s {problem}")
             self._wait(RESTORE_EVERY_S)
 
-    def _lack(self, index: int) -> str:
+    def _restore_problem(self, index: int) -> str:
         """Return why a plain `raftpay restore` would not reach the log entry `index`, or "" if it would."""
         with self._backup.rebuilt(self._backup.objects, accepts_gap=False) as state:
             if isinstance(state, str):
                 return f"a restore fails: {state}"
             return f"a restore ends at entry {state.index}, before {index}" if state.index < index else ""
 
-    def _complaint(self) -> str:
+    def _status_problem(self) -> str:
         """Return the problem that would make `raftpay status` fail, or "" if the status is healthy."""
         nodes: list[NodeStatus] = []
 
@@ -169,6 +174,7 @@ def _term(node: NodeStatus) -> int:
     return node.term
 
 
+# A test restore has this many nodes, and begins at a time in the range BEGINS_S.
 NODES: Final = 3
 BEGINS_S: Final = (2.0, 6.0)
 RETRY_S: Final = 1.0
@@ -193,7 +199,8 @@ class RestoreTrial:
         # Whether the test copy has been used and stopped, or this run has no test restore.
         self.is_done = backup.scenario.trial is None
         self._is_copy = backup.scenario.trial is TrialKind.COPY
-        self._is_stubborn = backup.scenario.outage == EVERYONE
+        # Whether an operator who forgot `--copy` keeps retrying `raftpay open` in spite of its advice.
+        self._ignores_advice = backup.scenario.outage == EVERYONE
         self._names = [] if self.is_done else [f"n{number + place}" for place in range(NODES)]
         self._cluster: SimCluster | None = None
         self._operator: ClientProcess | None = None
@@ -209,7 +216,7 @@ class RestoreTrial:
 
     def end_retries(self) -> None:
         """Let an operator who forgot `--copy` stop retrying `raftpay open`, and restore again with that option."""
-        self._is_stubborn = False
+        self._ignores_advice = False
 
     def close(self) -> None:
         """Stop all tasks of the restored cluster and of its operator."""
@@ -221,8 +228,10 @@ class RestoreTrial:
     def _restore(self) -> None:
         # Half of the time, the restored cluster cannot probe whether production's nodes run, as behind a firewall.
         knock = self._rng.choice([self._first.knock, lambda _address: None])
-        follows = self._rng.choice([None, STANDBY_CONFIG]) if self._is_copy else None
-        site = BackupSite(self._backup.new_route(), self._backup.config, follows, knock, on_open=self._opening)
+        standby_config = self._rng.choice([None, STANDBY_CONFIG]) if self._is_copy else None
+        site = BackupSite(
+            self._backup.new_route(), self._backup.config, standby_config, knock, on_open=self._check_may_open
+        )
         with self._backup.rebuilt(self._backup.objects) as state:
             try:
                 if isinstance(state, str):
@@ -239,11 +248,12 @@ class RestoreTrial:
         self._operator = program_for(self._first.world, "127.0.0.4:1", self._names, self._rng)
         self._operator.begin(self._try_out)
 
-    def _opening(self, _time: int, _epoch: Epoch) -> None:
+    def _check_may_open(self, _time: int, _epoch: Epoch) -> None:
         if not self._is_copy:
             raise self._trace.violated("a test restore leaves production alone", "it opens, and is not a copy")
 
     async def _try_out(self) -> None:
+        """Open the restored cluster and write to it. Stop it after that, or once the operator heeds the advice."""
         assert self._operator is not None
         client = self._operator.client
         while True:
@@ -253,7 +263,7 @@ class RestoreTrial:
             except ClientError as error:
                 self._check()
                 if ADVICE in str(error) and not self._is_copy:
-                    if not self._is_stubborn:
+                    if not self._ignores_advice:
                         break
                 elif not isinstance(error, NotCommitted | OutcomeUnknown):
                     raise
@@ -264,6 +274,7 @@ class RestoreTrial:
         self._schedule.after(0.0, self._stop)
 
     def _stop(self) -> None:
+        """Shut the restored cluster down. If it was not a copy, restore again with `--copy`."""
         assert self._cluster is not None
         self._check()
         self._cluster.retire()
@@ -274,6 +285,7 @@ class RestoreTrial:
             self._restore()
 
     def _check(self) -> None:
+        """Check that the restored cluster has changed no backup object, and has acknowledged only the test write."""
         assert self._cluster is not None
         world = self._cluster.world
         if changed := world.site.route.changes:

@@ -3,6 +3,8 @@
 A client acts on the last thing that the client library told it: it delivers goods after a success, and may pay another
 way after a definite failure. So once no attempt is left in flight, the ledger must contain every transfer that was
 reported as created, and none that was reported as failed.
+
+The payers in clients.py report each answer through a `by_...` method, and simulation.py calls `check` at the end.
 """
 
 from collections import deque
@@ -30,6 +32,8 @@ def legs_of(transaction: Transaction) -> list[Transfer]:
 
 
 def _is_record_of(found: TransferRecord, sent: Transfer) -> bool:
+    """Return whether the ledger's record `found` has the flags, target and value date of the transfer `sent`."""
+    # The ledger never stores TAKE_REST, and it stores an ADJUST with the VOID flag too.
     flags = sent.flags & ~TAKE_REST | (VOID if sent.flags & ADJUST else 0)
     return (found.flags, hold_id(found.target_id), found.value_date) == (flags, sent.target_id, sent.value_date)
 
@@ -41,12 +45,16 @@ class ClientHistory:
         self._trace = trace
         # For each transfer id, whether the client was told that the transfer exists. None means the outcome is unknown.
         self._is_made: dict[str, bool | None] = {}
+        # For each transfer id, the transfer and the text of its last answer.
         self._sent: dict[str, tuple[Transfer, str]] = {}
         # The transfer ids of each call that sent several transfers, keyed by the first id.
         self._lists: dict[str, list[str]] = {}
+        # The ids of the newest transfers that were reported as created, for later lookups.
         self.latest_made: deque[str] = deque(maxlen=5)
         # For each transaction id, the answer that any retry must get, derived from the first answer.
         self._answers: dict[str, TransactionOutcome] = {}
+        # The latest answered transaction, and the latest single transfer that was refused because of the state of the
+        # ledger. request_generators.py retries them.
         self.last_transaction: Transaction | None = None
         self.last_refused: tuple[Transfer, CreateTransferResult] | None = None
         # The ids of the transfers that were sent again after they had been answered.
@@ -79,10 +87,12 @@ class ClientHistory:
         """Record a transaction's result, and check that it matches any earlier answer to the same transaction."""
         for leg in legs_of(transaction):
             self._note(leg, outcome.is_ok, outcome.result.name)
-        again = replace(outcome, result=CreateTransferResult.EXISTS)
+        retry_answer = replace(outcome, result=CreateTransferResult.EXISTS)
         if not outcome.is_ok:
-            again = replace(outcome, result=_SPENT, reason=outcome.reason or outcome.result)
-        self.check_retry(transaction, outcome, is_right=self._answers.setdefault(transaction.id, again) == again)
+            retry_answer = replace(outcome, result=_SPENT, reason=outcome.reason or outcome.result)
+        self.check_retry(
+            transaction, outcome, is_right=self._answers.setdefault(transaction.id, retry_answer) == retry_answer
+        )
         self.last_transaction = transaction
 
     def note_repeat(self, transfers: Sequence[Transfer]) -> None:
@@ -90,12 +100,13 @@ class ClientHistory:
         self._repeated.update(transfer.id for transfer in transfers)
 
     def check_retry(self, sent: object, outcome: object, *, is_right: bool) -> None:
+        """Raise a violation if a retry did not get the right answer, unless a failover may have lost payments."""
         if not is_right and not self.has_lost_writes:
             raise self._trace.violated("a retry gets the same answer", f"{sent} is now told {outcome}")
 
-    def _note(self, transfer: Transfer, is_made: bool | None, words: str) -> None:
+    def _note(self, transfer: Transfer, is_made: bool | None, answer_text: str) -> None:
         self._is_made[transfer.id] = is_made
-        self._sent[transfer.id] = transfer, words
+        self._sent[transfer.id] = transfer, answer_text
 
     def check_found(self, ids: Sequence[str], found: Sequence[TransferRecord | None]) -> None:
         """Check that a lookup of `ids` found exactly the transfers that were reported as created."""
@@ -110,18 +121,20 @@ class ClientHistory:
     def check(self, ledger: Ledger, lost: Container[str]) -> None:
         """Check what clients were told against the final ledger. `lost` has the transfer ids lost in a failover."""
         ids = [transfer_id for transfer_id, is_made in self._is_made.items() if is_made is not None]
-        for transfer_id, found in zip(ids, ledger.lookup_transfers(ids), strict=True):
-            transfer, words = self._sent[transfer_id]
-            is_his = found is not None and _is_record_of(found, transfer)
-            is_excused = self.has_lost_writes and transfer_id in self._repeated if is_his else transfer_id in lost
-            if is_his is not self._is_made[transfer_id] and not is_excused:
+        for transfer_id, stored in zip(ids, ledger.lookup_transfers(ids), strict=True):
+            transfer, answer_text = self._sent[transfer_id]
+            is_in_ledger = stored is not None and _is_record_of(stored, transfer)
+            # A failover excuses two mismatches: a refused transfer that was sent again and then succeeded, and a
+            # created transfer that was lost.
+            is_excused = self.has_lost_writes and transfer_id in self._repeated if is_in_ledger else transfer_id in lost
+            if is_in_ledger is not self._is_made[transfer_id] and not is_excused:
                 raise self._trace.violated(
                     "what the payer was told last is true",
-                    f"of {transfer} he was told {words!r}; the ledger has {found}",
+                    f"of {transfer} he was told {answer_text!r}; the ledger has {stored}",
                 )
-        client_history = {} if self.has_lost_writes else self._answers
+        transaction_answers = {} if self.has_lost_writes else self._answers
         for (id_, outcome), record in zip(
-            client_history.items(), ledger.lookup_transactions(list(client_history)), strict=True
+            transaction_answers.items(), ledger.lookup_transactions(list(transaction_answers)), strict=True
         ):
             balances = {name: after.balance for name, after in (record.balances if record else {}).items()}
             if balances != {name: after.balance for name, after in outcome.balances.items()}:
@@ -129,6 +142,6 @@ class ClientHistory:
                     "what the payer was told last is true", f"of {id_} he was told {outcome}; the ledger has {record}"
                 )
         for ids in self._lists.values():
-            times = [found.timestamp for found in ledger.lookup_transfers(ids) if found is not None]
+            times = [stored.timestamp for stored in ledger.lookup_transfers(ids) if stored is not None]
             if times != sorted(times):
                 raise self._trace.violated("a list keeps its order", f"those made of {ids} have the times {times}")

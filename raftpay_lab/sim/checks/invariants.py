@@ -3,6 +3,9 @@
 The properties are those in figure 3 of the Raft paper, plus the rule that no vote, acknowledgement or commit is sent
 before it is durable. Durability is checked on the simulated disk whenever a node claims it, and again after a restart,
 when everything that the node had synced must still be there. The checks know nothing of faults or clients.
+
+Each cluster has one `RaftInvariants`. A node's instrumented parts call it at each event, through methods that are named
+after the event: `appended`, `cutting` (a truncation), `sending`, `starting`, `restored`, `applied` and `ending`.
 """
 
 from collections.abc import Callable, Container, Sequence
@@ -85,6 +88,7 @@ class RaftInvariants:
     changes: list[tuple[int, Members]] = field(default_factory=list)
     # The committed entries by index. Index 1 is left out, because the Raft library (PySyncObj) creates it itself.
     committed: dict[int, CommittedEntry] = field(default_factory=dict)
+    # The highest index that any node has committed.
     commit_max: int = 1
     # The number of nodes that the cluster began with, without spares. No operator of a run makes it smaller.
     cluster_size: int = 0
@@ -102,8 +106,10 @@ class RaftInvariants:
     successors: set[tuple[str, int]] = field(default_factory=set)
     # Maps (index, term) to the entry's payload and the term of the previous entry.
     entries: dict[tuple[int, int], tuple[bytes, int]] = field(default_factory=dict)
-    # Each node's latest attempt to append an entry, which a crash may have interrupted.
+    # Each node's latest attempt to append an entry, which a crash may have interrupted. It has the index, the term, and
+    # a value like those of `entries`.
     attempted: dict[str, tuple[int, int, tuple[bytes, int]]] = field(default_factory=dict)
+    # The journal that each node opened last on its current disk.
     journals: dict[str, WatchedJournal] = field(default_factory=dict)
     # The journals on disks that were lost or replaced, by node name and incarnation.
     lost: dict[tuple[str, int], WatchedJournal] = field(default_factory=dict)
@@ -121,15 +127,19 @@ class RaftInvariants:
     # ---- checks of log appends and truncations
 
     def appended(self, journal: WatchedJournal, index: int, term: int, entry: tuple[bytes, int]) -> None:
-        """Check an append for log matching (Raft paper 5.3), and check that only one membership change is pending."""
+        """Check an append for log matching (Raft paper 5.3), and check that only one membership change is pending.
+
+        `entry` is the payload and the term of the previous entry. A payload's first byte says what kind of entry it is.
+        """
         payload = entry[0]
         if payload[:1] == MEMBERS and (index, term) not in self.entries:
-            before = self.configurations.get(journal.name, (0, {}))[0]
+            last_change = self.configurations.get(journal.name, (0, {}))[0]
             # The previous membership change must be committed. `commit_max` can lag, so also use the node's own index.
-            if before > max(self.commit_max, journal.commit_index()):
+            if last_change > max(self.commit_max, journal.commit_index()):
                 raise self.trace.violated(
                     "one change of members at a time",
-                    f"{journal.name} changes the members by entry {index}; entry {before} did, and is not committed",
+                    f"{journal.name} changes the members by entry {index}; entry {last_change} did, and is not "
+                    "committed",
                 )
             self.changes.append((index, decode_members(payload[1:])))
             self.on_change(journal.name, self.changes[-1][1])
@@ -148,11 +158,11 @@ class RaftInvariants:
         a deposed leader may still overwrite it.
         """
         self.counts.cuts += 1
-        for place in range(max(index, journal.first_index), min(journal.last_index, self.commit_max) + 1):
-            committed = self.committed[place]
-            if journal.term_at(place) == committed.term and journal.current_term() >= committed.commit_term:
+        for cut_index in range(max(index, journal.first_index), min(journal.last_index, self.commit_max) + 1):
+            committed = self.committed[cut_index]
+            if journal.term_at(cut_index) == committed.term and journal.current_term() >= committed.commit_term:
                 raise self.trace.violated(
-                    "leader completeness", f"{journal.name} truncates entry {place}, which is committed"
+                    "leader completeness", f"{journal.name} truncates entry {cut_index}, which is committed"
                 )
 
     # ---- checks of the messages that a node sends
@@ -170,11 +180,11 @@ class RaftInvariants:
                 is_synced = not message.matched or message.match_index <= max(1, process.journal.synced_index)
                 self._check_sent(name, message.term <= durable.term and is_synced, message, durable)
             case RequestVote():
-                self._vote(process, message.term, name)
+                self._record_vote(process, message.term, name)
                 self._check_pre_vote(process, message.term)
                 self._check_sent(name, message.term == durable.term and durable.voted_for == name, message, durable)
             case Vote():
-                self._vote(process, message.term, receiver)
+                self._record_vote(process, message.term, receiver)
                 voted = durable.voted_for
                 self._check_sent(name, message.term == durable.term and voted == receiver, message, durable)
             case PreVote():
@@ -207,7 +217,7 @@ class RaftInvariants:
                 f"{journal.synced_index} of {journal.last_index} on its disk",
             )
 
-    def _vote(self, process: CheckedProcess, term: int, candidate: str) -> None:
+    def _record_vote(self, process: CheckedProcess, term: int, candidate: str) -> None:
         known = self.votes.setdefault((process.name, process.hard_state.incarnation, term), candidate)
         if known != candidate:
             raise self.trace.violated(
@@ -228,18 +238,19 @@ class RaftInvariants:
         self.incarnations[name] = hard_state.incarnation
         claims = self.claims.setdefault(name, DurabilityClaims())
         newest = process.snapshots.newest
-        reached = 0 if newest is None else newest.index
-        if reached < claims.snapshot_index and not is_damaged:
+        snapshot_index = 0 if newest is None else newest.index
+        if snapshot_index < claims.snapshot_index and not is_damaged:
             raise self.trace.violated(
                 "durability",
-                f"{name} had a snapshot of entry {claims.snapshot_index}, and starts with one of {reached}",
+                f"{name} had a snapshot of entry {claims.snapshot_index}, and starts with one of {snapshot_index}",
             )
+        # The last synced entry must still be in the journal, unless it has been compacted away.
         is_kept = claims.synced_index < journal.first_index - 1 or (
             claims.synced_index <= journal.last_index and journal.term_at(claims.synced_index) == claims.synced_term
         )
         # If the last synced entry's term is older than the snapshot's, the entry conflicts and was rightly dropped.
         is_refuted = newest is not None and claims.synced_term < newest.term
-        if not is_kept and not is_refuted and claims.synced_index > reached:
+        if not is_kept and not is_refuted and claims.synced_index > snapshot_index:
             raise self.trace.violated(
                 "durability",
                 f"{name} had synced entry {claims.synced_index} of term {claims.synced_term}, and starts with a "
@@ -251,12 +262,14 @@ class RaftInvariants:
                 f"{name} starts with a snapshot of entry {newest.index} of term {newest.term}, and a journal of "
                 f"{journal.first_index} to {journal.last_index}",
             )
-        process.commit_seen = max(1, reached)
-        found = (hard_state.term, hard_state.voted_for)
-        if found[0] < claims.term or (found[0] == claims.term and claims.voted_for not in (None, found[1])):
+        process.commit_seen = max(1, snapshot_index)
+        term_and_vote = (hard_state.term, hard_state.voted_for)
+        if term_and_vote[0] < claims.term or (
+            term_and_vote[0] == claims.term and claims.voted_for not in (None, term_and_vote[1])
+        ):
             raise self.trace.violated(
                 "hard state is monotone",
-                f"{name} had saved term {claims.term} with vote {claims.voted_for}, and starts with {found}",
+                f"{name} had saved term {claims.term} with vote {claims.voted_for}, and starts with {term_and_vote}",
             )
         journal.name = name
         journal.invariants = self
@@ -270,6 +283,7 @@ class RaftInvariants:
             journal.check_ends()
 
     def _check_found(self, name: str, journal: WatchedJournal, index: int) -> None:
+        """Check that an entry in the journal of a starting node is one that some node has appended."""
         term = journal.term_at(index)
         attempted = self.attempted.get(name)
         if attempted is not None and attempted[:2] == (index, term):
@@ -308,10 +322,12 @@ class RaftInvariants:
         hard_state = process.hard_state
         synced_index = journal.synced_index
         if journal.cut_index is not None:
+            # A truncation was under way, so the entries that it removes need not survive.
             synced_index = max(journal.first_index - 1, min(synced_index, journal.cut_index - 1))
         newest = process.snapshots.newest
         self.configurations_at_end[process.name] = process.raft.configurations
         self.claims[process.name] = DurabilityClaims(
+            # While a snapshot replaces the log, no entry needs to survive.
             0 if journal.is_resetting else synced_index,
             journal.term_at(synced_index),
             hard_state.term,
@@ -358,7 +374,7 @@ class RaftInvariants:
         process.state_seen = state
         if self.configurations.get(process.name, (0, {}))[0] != raft.members_index:
             self.configurations[process.name] = raft.members_index, raft.members
-            self.trace.note("members", process.name, raft.members_index, _shown(raft.members))
+            self.trace.note("members", process.name, raft.members_index, _format_members(raft.members))
             if raft.members_index == BOOTSTRAP_INDEX and self.bootstrap_config is None:
                 self.bootstrap_config = raft.members
             elif raft.members_index == BOOTSTRAP_INDEX and raft.members != self.bootstrap_config:
@@ -368,13 +384,13 @@ class RaftInvariants:
             process.role_seen = role
             self.trace.note("role", process.name, role, raft.term)
             if role is LEADER:
-                self._elected(process, raft.term)
+                self._check_new_leader(process, raft.term)
         commit_index = raft.commit_index
         if commit_index > process.commit_seen:
             self._check_members(process, raft.members_index)
             for index in range(process.commit_seen + 1, commit_index + 1):
                 if index >= process.journal.first_index:
-                    self._commit(process, index)
+                    self._record_commit(process, index)
                 elif index not in self.committed:
                     raise self.trace.violated(
                         "state machine safety",
@@ -394,8 +410,9 @@ class RaftInvariants:
         journal = process.journal
         newest = process.snapshots.newest
         # Count damaged snapshots too: the node may have read its membership from one before the damage was found.
-        lost = [int(name[len(FOLDER) + 1 :][:20]) for name, _ in process.snapshots.damaged]
-        if index <= max([1, *lost] if newest is None else [newest.index, *lost]):
+        # A snapshot's file name begins with its log index, in 20 digits.
+        damaged_indexes = [int(name[len(FOLDER) + 1 :][:20]) for name, _ in process.snapshots.damaged]
+        if index <= max([1, *damaged_indexes] if newest is None else [newest.index, *damaged_indexes]):
             return
         entry = self.entries[index, journal.term_at(index)] if index <= journal.last_index else None
         if entry is None or entry[0][:1] != MEMBERS:
@@ -403,13 +420,13 @@ class RaftInvariants:
                 "the members are those of the log", f"{process.name} goes by entry {index}, which is not in its log"
             )
 
-    def _elected(self, process: CheckedProcess, term: int) -> None:
+    def _check_new_leader(self, process: CheckedProcess, term: int) -> None:
         """Check that a new leader won a majority, is alone in its term, and has all commits (Raft paper 5.2, 5.4)."""
         self.counts.elections += 1
         self.elected_s = self.trace.now_s()
         voting = {name: member for name, member in process.raft.members.items() if member.is_voter}
         if process.hard_state.voted_for == process.name:  # The only voter sends no message that would show its vote.
-            self._vote(process, term, process.name)
+            self._record_vote(process, term, process.name)
         votes = {name: self.votes.get((name, member.incarnation, term)) for name, member in voting.items()}
         if list(votes.values()).count(process.name) <= len(voting) // 2:
             raise self.trace.violated("election by a majority", f"{process.name} leads in term {term} by {votes}")
@@ -427,7 +444,7 @@ class RaftInvariants:
                     f"committed; its log ends at {journal.last_index}",
                 )
 
-    def _commit(self, process: CheckedProcess, index: int) -> None:
+    def _record_commit(self, process: CheckedProcess, index: int) -> None:
         """Check that all nodes commit the same entry at this index (Raft paper 5.4.3), fsynced by a majority."""
         journal = process.journal
         term = journal.term_at(index)
@@ -448,7 +465,7 @@ class RaftInvariants:
     def _check_copies(self, process: CheckedProcess, index: int, term: int) -> None:
         """Check that a committed entry is on the disks of a majority of the voters, and of the whole cluster."""
 
-        def is_in(journals: list[WatchedJournal]) -> bool:
+        def any_holds_entry(journals: list[WatchedJournal]) -> bool:
             return any(
                 journal.held_index >= index and (index < journal.first_index or journal.term_at(index) == term)
                 for journal in journals
@@ -456,10 +473,10 @@ class RaftInvariants:
 
         members = process.raft.members
         what = f"{process.name} commits entry {index} of term {term}, which is on the disks of"
-        voting = [name for name in voters(members) if is_in(self._journals(name, members[name].incarnation))]
+        voting = [name for name in voters(members) if any_holds_entry(self._journals(name, members[name].incarnation))]
         if len(voting) <= len(voters(members)) // 2:
             raise self.trace.violated("commit only what a majority has fsynced", f"{what} {voting} only")
-        holders = [name for name in members if name in voting or is_in(self._all_journals(name))]
+        holders = [name for name in members if name in voting or any_holds_entry(self._all_journals(name))]
         if len(holders) <= self.cluster_size // 2:
             raise self.trace.violated(
                 "a majority of the members has each commit", f"{what} {holders} only, of {self.cluster_size}"
@@ -503,7 +520,7 @@ class RaftInvariants:
         return self.committed[index]
 
 
-def _shown(members: Members) -> str:
+def _format_members(members: Members) -> str:
     """Format a membership for the trace, such as "n1 n2 n3+ n4+*", where + marks a non-voter and * a spare."""
     return " ".join(
         f"{name}{'' if member.is_voter else '+'}{'*' * member.is_spare}" for name, member in members.items()

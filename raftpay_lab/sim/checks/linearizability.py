@@ -13,6 +13,9 @@ An order with both properties proves linearizability (Herlihy and Wing 1990). No
 provides the order. This is stricter than necessary, because it rejects a stale answer even if some other order would
 explain it. An unanswered request may take effect once at any later time, or never. A refused one never takes effect.
 
+For the first check, each request gets a *floor* when it arrives: the latest ledger time in any answer so far. For
+example, once a write of time 105 has been answered, a new query must see a state of time 105 or later.
+
 A `local` read may be arbitrarily stale, so it gets only the second check. A read that allows N seconds of staleness
 must reflect only the answers given more than N seconds before it. A node may apply commands while a query waits for the
 disk or yields to other work. Such a query sees several states, and `SpanningAnswer` checks it.
@@ -60,23 +63,28 @@ class SpanningAnswer:
     """
 
     def __init__(self, answer: bytes) -> None:
-        self._unseen = set[_Status]()
-        self._rest = _without_statuses(msgspec.msgpack.decode(answer), self._unseen)
-        self._is_rest_seen = False
+        self._unmatched_statuses = set[_Status]()
+        self._without_status_fields = _without_statuses(msgspec.msgpack.decode(answer), self._unmatched_statuses)
+        self._are_other_fields_matched = False
 
     @property
     def is_explained(self) -> bool:
-        return self._is_rest_seen and not self._unseen
+        return self._are_other_fields_matched and not self._unmatched_statuses
 
     def compare(self, ledger: Ledger, answer: bytes) -> None:
         """Note which parts of the answer that was sent agree with `answer`, the query's result on `ledger`."""
-        self._is_rest_seen |= _without_statuses(msgspec.msgpack.decode(answer), set()) == self._rest
-        for found in filter(None, ledger.lookup_transfers(sorted(id_ for id_, _ in self._unseen))):
-            listed = ledger.query_transfers(TransferQuery(time_from=found.timestamp, time_to=found.timestamp)).items
-            self._unseen -= {(one.id, tuple(getattr(one, name) for name in _STATUS)) for one in (found, *listed)}
+        self._are_other_fields_matched |= (
+            _without_statuses(msgspec.msgpack.decode(answer), set()) == self._without_status_fields
+        )
+        for record in filter(None, ledger.lookup_transfers(sorted(id_ for id_, _ in self._unmatched_statuses))):
+            listed = ledger.query_transfers(TransferQuery(time_from=record.timestamp, time_to=record.timestamp)).items
+            self._unmatched_statuses -= {
+                (version.id, tuple(getattr(version, name) for name in _STATUS)) for version in (record, *listed)
+            }
 
 
 def _without_statuses(part: Any, statuses: set[_Status]) -> object:  # Any: a part of any decoded answer
+    """Return a decoded answer without its _STATUS fields, and add the values of those fields to `statuses`."""
     if isinstance(part, list):
         return [_without_statuses(item, statuses) for item in part]
     if not isinstance(part, dict):
@@ -93,10 +101,13 @@ CLOCK_RATE_ERROR_MAX = 0.05
 # The result code CREATED, which has this value in both CreateAccountResult and CreateTransferResult.
 CREATED = 0
 
+# The value of `begun` in `RequestHistory.audit` for a cluster that has inherited no entries.
 BOOTSTRAPPED = 0, Epoch()
 
 _decode_command = msgspec.msgpack.Decoder(Command).decode
 
+# The outcomes of a request: no reply yet, an answer, an error that promises that the request had no effect, and an
+# error that leaves this unknown.
 OPEN = "open"
 ANSWERED = "answered"
 REFUSED = "refused"
@@ -116,6 +127,7 @@ class Attempt(msgspec.Struct, eq=False, gc=False):
     # The latest ledger time in any answer that was given before this request arrived.
     floor: int
     outcome: str = OPEN
+    # Once answered: the write's ledger time, its result codes, and the simulated time of the answer.
     time: int = 0
     results: bytes = b""
     answered_s: float = 0.0
@@ -126,9 +138,12 @@ class RecordedQuery(msgspec.Struct, eq=False, gc=False):
 
     operation: Operation[Any, Any]  # Any: each operation has its own request and reply types
     request: Any  # Any: the request type of that operation
+    # True for any read that may be stale, whether `local` or with a limit on its age.
     is_local: bool
+    # The earliest ledger time that the answer may reflect.
     floor: int
     outcome: str = OPEN
+    # The ledger time of the node's state when it answered.
     time: int = 0
     # The index of the last entry that the node had applied when it answered.
     index: int = 0
@@ -151,22 +166,25 @@ class RequestHistory:
         # Each value that `floor` has had, with the simulated time at which it was reached.
         self._floors: list[tuple[float, int]] = []
         # The ledger time up to which another cluster has taken over this ledger, or None if there was no takeover.
-        self._end: int | None = None
+        self._takeover_time: int | None = None
         self.attempts: list[Attempt] = []
         self.queries: list[RecordedQuery] = []
 
     def attempt(self, *key: str) -> Attempt:
-        made = Attempt(key, self.floor)
-        self.attempts.append(made)
-        return made
+        """Record the arrival of a write with these ids."""
+        attempt = Attempt(key, self.floor)
+        self.attempts.append(attempt)
+        return attempt
 
     # Any: each operation has its own request and reply types.
     def query(self, operation: Operation[Any, Any], request: Any) -> RecordedQuery:
-        made = RecordedQuery(operation, request, request.read != "linearizable", self._floor_for(request.read))
-        self.queries.append(made)
-        return made
+        """Record the arrival of a query."""
+        query = RecordedQuery(operation, request, request.read != "linearizable", self._floor_for(request.read))
+        self.queries.append(query)
+        return query
 
     def _floor_for(self, read: Read) -> int:
+        """Return the earliest ledger time that a read may see. A number in `read` is its allowed age in seconds."""
         if read == "linearizable":
             return self.floor
         if read == "local":
@@ -179,10 +197,10 @@ class RequestHistory:
         attempt.time = reply.time
         attempt.results = reply.results
         attempt.answered_s = self._trace.now_s()
-        if self._end is not None and attempt.time > self._end:
+        if self._takeover_time is not None and attempt.time > self._takeover_time:
             raise self._trace.violated(
                 "never two ledgers that acknowledge",
-                f"{attempt} was answered, and another cluster has taken over as of {self._end}",
+                f"{attempt} was answered, and another cluster has taken over as of {self._takeover_time}",
             )
         self._note_answer(attempt, is_late_enough=attempt.time > attempt.floor)
 
@@ -207,7 +225,7 @@ class RequestHistory:
 
     def close(self, time: int) -> None:
         """Record that another cluster took over at this ledger time, so no later write may be acknowledged here."""
-        self._end = time
+        self._takeover_time = time
 
     def refused(self, request: Attempt | RecordedQuery, *, is_unknown: bool) -> None:
         assert request.outcome == OPEN, "a request has one outcome"
@@ -255,7 +273,7 @@ class _Named(msgspec.Struct, array_like=True):
     id: str
 
 
-_names_of = msgspec.msgpack.Decoder(tuple[int, list[_Named]]).decode
+_decode_write = msgspec.msgpack.Decoder(tuple[int, list[_Named]]).decode
 
 
 class _Write(RpcCall):
@@ -296,6 +314,7 @@ class _Query(RpcCall):
         self._history = history
         self._query = query
         self._state = state
+        # The node's `State` when the query arrived: its ledger time, applied index and count of interruptions.
         self._arrived = state()
         self._is_altered = is_altered
 
@@ -326,7 +345,7 @@ def record_requests(
         assert isinstance(call, RpcCall)
         request = read()
         if isinstance(request, CheckedRequest):
-            _, events = _names_of(request.encoded)
+            _, events = _decode_write(request.encoded)
             call = _Write(call, history, history.attempt(*(event.id for event in events)))
         # Skip balance queries, whose partial answers depend on concurrent payments. observers.py checks their totals.
         elif operation.reads_ledger and operation not in (Operations.balances, Operations.clock):
@@ -346,19 +365,19 @@ _ANSWERS: Final[dict[Operation[Any, Any], QueryFunction]] = {
 }
 
 
-def _ask_again(ledger: Ledger, query: RecordedQuery, epoch: Epoch) -> bytes:
+def _recompute_answer(ledger: Ledger, query: RecordedQuery, epoch: Epoch) -> bytes:
     """Run a recorded query against `ledger`, and return the encoded answer as a node in `epoch` would send it."""
-    setting = QueryContext(query.index)
+    context = QueryContext(query.index)
     lineage = epoch.lineage
     if query.operation in (Operations.changes, Operations.packed_changes):
         page = Operations.changes.reply_decoder.decode(_decode_response(query.response).result)
-        setting = QueryContext(query.index, epoch, epoch.lineage or int(lineage_of(page.cursor), 16))
-    answer = _ANSWERS[query.operation](ledger, setting, strip_lineage(query.request, lineage))
+        context = QueryContext(query.index, epoch, epoch.lineage or int(lineage_of(page.cursor), 16))
+    answer = _ANSWERS[query.operation](ledger, context, strip_lineage(query.request, lineage))
     reply = with_lineage(run_slices(answer) if isinstance(answer, Generator) else answer, lineage)
     return _meaning(query, msgspec.msgpack.encode(reply))
 
 
-def _sent(query: RecordedQuery) -> bytes:
+def _sent_answer(query: RecordedQuery) -> bytes:
     return _meaning(query, bytes(_decode_response(query.response).result))
 
 
@@ -367,13 +386,15 @@ def _meaning(query: RecordedQuery, answer: bytes) -> bytes:
     if query.operation is Operations.list_access:
         # These two fields depend on the answering node and on its clock, rather than on the log.
         entries = Operations.list_access.reply_decoder.decode(answer)
-        return msgspec.msgpack.encode([replace(one, last_used_at=None, is_expired=False) for one in entries])
+        return msgspec.msgpack.encode([replace(entry, last_used_at=None, is_expired=False) for entry in entries])
     if query.operation is not Operations.packed_changes:
         return answer
     return msgspec.msgpack.encode(Operations.packed_changes.reply_decoder.decode(answer).unpacked())
 
 
 class _Audit:
+    """Replays the committed commands on a fresh ledger, and compares the recorded answers with its results."""
+
     def __init__(
         self, trace: SimTrace, attempts: list[Attempt], queries: list[RecordedQuery], sizes: WindowSizes
     ) -> None:
@@ -384,25 +405,28 @@ class _Audit:
         self._by_key: dict[Key, list[Attempt]] = {}
         for attempt in attempts:
             self._by_key.setdefault(attempt.key, []).append(attempt)
-        # `_seen` counts how often each write is in the log. `_answers` has each write's results, by key and time.
-        self._seen: dict[Key, int] = {}
+        # How often each write is in the log.
+        self._times_logged: dict[Key, int] = {}
+        # The results that the replay gives each write, by the write's key and ledger time.
         self._answers: dict[tuple[Key, int], bytes] = {}
         self._created: set[str] = set()
         answered = [query for query in queries if query.outcome == ANSWERED]
+        # The queries that are yet to be checked, with the earliest last, so that `pop` takes them in order.
         self._queries = sorted(answered, key=lambda query: query.time, reverse=True)
         self._spanning = {
-            query: SpanningAnswer(_sent(query))
+            query: SpanningAnswer(_sent_answer(query))
             for query in answered
             if query.since is not None and query.since < query.time
         }
 
     def replay(self, command: Command) -> None:
-        self._ask(lambda query: query.time < command.time)
+        """Check the queries that were answered before this command, and then apply it and record its results."""
+        self._check_due_queries(lambda query: query.time < command.time)
         for request, results in zip(command.requests, self.ledger.apply(command), strict=True):
             if not isinstance(request, CreateAccounts | CreateTransfers | CreateTransactions):
                 continue  # Other request types have no ids to look up, so only queries and digests check their effect.
             key = tuple(event.id for event in request.events)
-            self._seen[key] = self._seen.get(key, 0) + 1
+            self._times_logged[key] = self._times_logged.get(key, 0) + 1
             self._answers[key, results.timestamp] = bytes(results.results)
             for name, result in zip(key, results.results, strict=True):
                 if result == CREATED:
@@ -411,16 +435,21 @@ class _Audit:
                     self._created.add(name)
 
     def _answer(self, query: RecordedQuery) -> bytes:
-        """Return the answer that the log gives. An unopened ledger may name its origin's lineage in the cursors."""
+        """Return the answer that the replayed ledger gives now.
+
+        A restored ledger that is not open yet may put the lineage of the cluster that it came from into its cursors, so
+        that variant is accepted too.
+        """
         epoch = self.epoch
         if not epoch.is_open and epoch.origin is not None:
             with suppress(ClientError):
-                answer = _ask_again(self.ledger, query, replace(epoch, lineage=epoch.origin.lineage))
-                if answer == _sent(query):
+                answer = _recompute_answer(self.ledger, query, replace(epoch, lineage=epoch.origin.lineage))
+                if answer == _sent_answer(query):
                     return answer
-        return _ask_again(self.ledger, query, epoch)
+        return _recompute_answer(self.ledger, query, epoch)
 
-    def _ask(self, is_due: Callable[[RecordedQuery], bool]) -> None:
+    def _check_due_queries(self, is_due: Callable[[RecordedQuery], bool]) -> None:
+        """Compare interrupted queries with the present state. Then check each query for which `is_due` is true."""
         for query, spanning in self._spanning.items():
             if (query.since or 0) <= self.ledger.time and not spanning.is_explained:
                 # The query's cursor may point past this earlier state, which then refuses the query. Skip this state.
@@ -430,41 +459,47 @@ class _Audit:
             query = self._queries.pop()
             if query in self._spanning and self._spanning.pop(query).is_explained:
                 continue
-            sent = _sent(query)
-            found = self._answer(query)
-            if found != sent or query.time != self.ledger.time:
+            sent = _sent_answer(query)
+            expected = self._answer(query)
+            if expected != sent or query.time != self.ledger.time:
                 raise self._trace.violated(
                     "linearizability",
                     f"{query.operation.name} {query.request} was answered "
                     f"{msgspec.msgpack.decode(sent)} at time {query.time}; the log gives "
-                    f"{msgspec.msgpack.decode(found)} at time {self.ledger.time}",
+                    f"{msgspec.msgpack.decode(expected)} at time {self.ledger.time}",
                 )
 
     def conclude(self) -> None:
-        self._ask(lambda _query: True)
+        """Check the remaining queries, all writes, and that debits equal credits."""
+        self._check_due_queries(lambda _query: True)
         for key, attempts in self._by_key.items():
-            self._check(key, attempts)
+            self._check_write(key, attempts)
         for line in self.ledger.recount():
             if (line.debits_posted, line.debits_pending) != (line.credits_posted, line.credits_pending):
                 raise self._trace.violated("the ledger balances", str(line))
 
-    def _check(self, key: Key, attempts: list[Attempt]) -> None:
+    def _check_write(self, key: Key, attempts: list[Attempt]) -> None:
+        """Check that the log has each answered attempt of a write with the same results, and no refused attempt."""
         answered = 0
         for attempt in attempts:
             if attempt.outcome == ANSWERED:
                 answered += 1
-                found = self._answers.get((key, attempt.time))
-                if found != attempt.results:
-                    what = "is not in the log" if found is None else f"has the answer {list(found)} in the log"
+                logged_results = self._answers.get((key, attempt.time))
+                if logged_results != attempt.results:
+                    what = (
+                        "is not in the log"
+                        if logged_results is None
+                        else f"has the answer {list(logged_results)} in the log"
+                    )
                     raise self._trace.violated(
                         "no acknowledged command lost",
                         f"{key} was answered {list(attempt.results)} at {attempt.time}; it {what}",
                     )
-        possible = sum(attempt.outcome in (OPEN, UNKNOWN) for attempt in attempts)
-        seen = self._seen.get(key, 0)
-        if not answered <= seen <= answered + possible:
+        undecided = sum(attempt.outcome in (OPEN, UNKNOWN) for attempt in attempts)
+        log_count = self._times_logged.get(key, 0)
+        if not answered <= log_count <= answered + undecided:
             raise self._trace.violated(
                 "errors are classified correctly",
-                f"{key} is in the log {seen} times; of its {len(attempts)} attempts {answered} were answered and "
-                f"{possible} have an unknown outcome, so the others, which were refused, took effect",
+                f"{key} is in the log {log_count} times; of its {len(attempts)} attempts {answered} were answered and "
+                f"{undecided} have an unknown outcome, so the others, which were refused, took effect",
             )

@@ -1,5 +1,7 @@
 """Checks rules about the messages between simulated nodes. Breaking these rules leaves no trace in the Raft logs.
 
+node.py shows the checkers the messages that a node sends and receives.
+
 `TimingChecker` checks two rules by a node's own clock. Breaking them costs availability, but loses no entries:
 1. A node that has heard from its leader within the minimum election timeout grants no pre-vote (Raft thesis 9.6),
    unless the leader closed the connection or has stalled. So no node deposes a leader that others still follow.
@@ -50,12 +52,14 @@ class TimingChecker:
         self._options = options
         self._trace = trace
         self._clock = clock
-        self._leader_s = float("-inf")
+        # When this node last heard from its leader. It is -inf before that, and after the leader has hung up.
+        self._heard_leader_s = float("-inf")
         # The time at which each peer last answered this leader. A new voter counts as having just answered.
         self._answered_s: dict[str, float] = {}
+        # The term and the membership for which `_other_voters` was computed. No leader has these initial values.
         self._term = 0
         self._members_index = -1
-        self._voters: frozenset[str] = frozenset()
+        self._other_voters: frozenset[str] = frozenset()
         # The time at which a majority last answered, or None if it has to be recomputed after a new answer.
         self._majority_s: float | None = None
         # The times at which this node was seen still leading, although it should have stepped down. They are more than
@@ -65,9 +69,10 @@ class TimingChecker:
     def received(self, raft: RaftNode, message: Message) -> None:
         """Record when the node hears from its leader. Call this before the node handles the message."""
         if isinstance(message, Heartbeat | AppendEntries) and message.term >= raft.term:
+            # A node that has given up on a stalled leader may grant pre-votes although it still hears that leader.
             is_deserted = message.term == raft._engine.elections.deserted_term
             if not is_deserted:
-                self._leader_s = self._clock()
+                self._heard_leader_s = self._clock()
 
     def answered(self, raft: RaftNode, peer: str, message: HeartbeatReply | AppendReply) -> None:
         """Record a peer's reply. Call this after the node has handled it, so that any stall meanwhile is included."""
@@ -78,12 +83,12 @@ class TimingChecker:
     def hung_up(self, raft: RaftNode, peer: str) -> None:
         """Record that a peer closed its connection. If it was the leader, this node may now grant pre-votes."""
         if peer == raft.leader:
-            self._leader_s = float("-inf")
+            self._heard_leader_s = float("-inf")
 
     def sending(self, message: Message) -> None:
         """Check that the node grants no pre-vote while it still hears from its leader."""
         if isinstance(message, PreVoteReply) and message.granted:
-            heard_for_s = self._clock() - self._leader_s
+            heard_for_s = self._clock() - self._heard_leader_s
             if heard_for_s < self._options.election_timeout_min_s - ROUNDING_S:
                 raise self._trace.violated(
                     "no vote against a leader that is heard",
@@ -111,20 +116,20 @@ class TimingChecker:
 
     def _latest_majority_s(self) -> float:
         """Return the latest time by which a majority of the voters, counting this node, had answered."""
-        if not self._voters:
+        if not self._other_voters:
             return float("inf")  # This node is a majority by itself.
-        peers_needed = (len(self._voters) + 1) // 2
-        newest_first = sorted((self._answered_s[name] for name in self._voters), reverse=True)
+        peers_needed = (len(self._other_voters) + 1) // 2
+        newest_first = sorted((self._answered_s[name] for name in self._other_voters), reverse=True)
         return newest_first[peers_needed - 1]
 
     def _begin(self, raft: RaftNode, now_s: float) -> None:
         """Start tracking a new term as leader or a new membership, and give each new voter time to answer."""
-        known = self._voters if raft.term == self._term else frozenset()
+        known = self._other_voters if raft.term == self._term else frozenset()
         others = frozenset(name for name, member in raft.members.items() if member.is_voter) - {self._options.name}
         self._answered_s |= dict.fromkeys(others - known, now_s)
         self._term = raft.term
         self._members_index = raft.members_index
-        self._voters = others
+        self._other_voters = others
         self._majority_s = None
         self._overdue_s.clear()
 
@@ -140,9 +145,9 @@ class MessageChecker:
 
     def __init__(self, trace: SimTrace) -> None:
         self._trace = trace
-        self._asked: set[tuple[str, int]] = set()
+        self._read_numbers: set[tuple[str, int]] = set()
         # Counts the complete sends of each file, by sender, sender's disk incarnation, receiver and file name.
-        self._given: Counter[tuple[str, int, str, str]] = Counter()
+        self._file_sends: Counter[tuple[str, int, str, str]] = Counter()
 
     def sending(self, process: CheckedProcess, receiver: str, message: Message) -> None:
         """Check that an outgoing message neither reuses a read-index number nor resends a file too often."""
@@ -150,21 +155,22 @@ class MessageChecker:
             case ReadIndex():
                 self._check_read_number(process.name, message.number)
             case FileChunk() if message.data and message.offset + len(message.data) == message.total_bytes:
-                self._check_given(process, receiver, message.name)
+                self._check_file_send(process, receiver, message.name)
             case _:
                 return
 
     def _check_read_number(self, name: str, number: int) -> None:
-        if (name, number) in self._asked:
+        if (name, number) in self._read_numbers:
             raise self._trace.violated("query numbers are unique", f"{name} uses query number {number} again")
-        self._asked.add((name, number))
+        self._read_numbers.add((name, number))
 
-    def _check_given(self, process: CheckedProcess, receiver: str, file: str) -> None:
+    def _check_file_send(self, process: CheckedProcess, receiver: str, file: str) -> None:
         key = (process.name, process.hard_state.incarnation, receiver, file)
-        self._given[key] += 1
-        # A node under repair asks for the list of snapshots in each round.
-        if self._given[key] > FILE_SENDS_MAX and not file.startswith("entry/") and file != SNAPSHOT_LIST_NAME:
+        self._file_sends[key] += 1
+        # Two kinds of names are exempt: single log entries ("entry/..."), and the list of snapshots, for which a node
+        # under repair asks in each round.
+        if self._file_sends[key] > FILE_SENDS_MAX and not file.startswith("entry/") and file != SNAPSHOT_LIST_NAME:
             raise self._trace.violated(
                 "damaged files are not sent again and again",
-                f"{process.name} sends {receiver} {file} for the {self._given[key]}th time",
+                f"{process.name} sends {receiver} {file} for the {self._file_sends[key]}th time",
             )

@@ -25,7 +25,9 @@ class LedgerMirror:
         self.accounts: dict[str, AccountRecord] = {}
         # The ids of all transfers and transactions seen so far.
         self.ids: set[str] = set()
+        # The open holds by id.
         self._holds: dict[str, TransferRecord] = {}
+        # The ids of the frozen accounts. They are kept apart from `status`, in which "closed" takes precedence.
         self._frozen: set[str] = set()
         # The transfers of the current linked chain or transaction, collected until its last event arrives.
         self._linked: list[TransferRecord] = []
@@ -35,15 +37,17 @@ class LedgerMirror:
         _expect(change.sequence, self.sequence + 1, change)
         self.sequence = change.sequence
         self.cursor = change.cursor
+        # The accounts whose balances the event must show.
         touched: set[str] = set()
         if change.transfer is not None:
-            self._move(change, change.transfer)
+            self._apply_transfer(change, change.transfer)
             touched = {change.transfer.debit_account, change.transfer.credit_account}
         elif change.transaction is not None:
             self._note_id(change.transaction.id, change)
             _expect(change.transaction.legs, self._linked, change)
             touched = {name for leg in self._linked for name in (leg.debit_account, leg.credit_account)}
         elif change.account is not None:
+            # Add the new account, and check that none with this id existed.
             _expect(
                 self.accounts.setdefault(change.account_id, change.account) is change.account,
                 expected=True,
@@ -51,7 +55,7 @@ class LedgerMirror:
             )
             touched = {change.account_id}
         elif change.account_id:
-            self._alter(change)
+            self._apply_account_change(change)
         if not change.is_linked:
             self._linked = []
         shown = {name: _balances(after) for name, after in change.balances.items()}
@@ -61,16 +65,19 @@ class LedgerMirror:
         """Compare the mirror with all accounts of the real ledger after the same events. Raises WrongChangeError."""
         real = {account.id: account for account in accounts}
         for name in {**self.accounts, **real}:
-            own = self.accounts.get(name)
-            if own is not None and own.status == "open" and name in self._frozen:
-                own = replace(own, status="frozen")
-            _expect(real.get(name), own, name)
+            mirrored = self.accounts.get(name)
+            if mirrored is not None and mirrored.status == "open" and name in self._frozen:
+                mirrored = replace(mirrored, status="frozen")
+            _expect(real.get(name), mirrored, name)
 
     def _note_id(self, id_: str, change: Change) -> None:
+        """Record the id of a transfer or transaction, which must be new."""
         _expect(id_ in self.ids, expected=False, where=change)
         self.ids.add(id_)
 
-    def _move(self, change: Change, transfer: TransferRecord) -> None:
+    def _apply_transfer(self, change: Change, transfer: TransferRecord) -> None:
+        """Update both accounts for a transfer, or for a hold that is placed, posted, voided or expires."""
+        # These are the amounts by which the pending and the posted balances change.
         pending = 0
         posted = transfer.amount
         if change.kind != "hold.expired":
@@ -80,13 +87,13 @@ class LedgerMirror:
             self._holds[transfer.id] = transfer
             pending = transfer.amount
             posted = 0
-            self._close(transfer, "closed")
+            self._set_status_if_closing(transfer, "closed")
         elif change.kind.startswith("hold."):
             hold = self._holds.pop(transfer.target_id or transfer.id)
             pending = -hold.amount
             if change.kind != "hold.posted":
                 posted = 0
-                self._close(hold, "open")
+                self._set_status_if_closing(hold, "open")
         debit = self.accounts[transfer.debit_account]
         credit = self.accounts[transfer.credit_account]
         self._set(debit.id, debits_pending=debit.debits_pending + pending, debits_posted=debit.debits_posted + posted)
@@ -94,13 +101,14 @@ class LedgerMirror:
             credit.id, credits_pending=credit.credits_pending + pending, credits_posted=credit.credits_posted + posted
         )
 
-    def _close(self, hold: TransferRecord, status: str) -> None:
+    def _set_status_if_closing(self, hold: TransferRecord, status: str) -> None:
+        """Set the status of the accounts that this hold closes, if it has a closing flag."""
         if hold.flags & TransferFlag.CLOSING_DEBIT:
             self._set(hold.debit_account, status=status)
         if hold.flags & TransferFlag.CLOSING_CREDIT:
             self._set(hold.credit_account, status=status)
 
-    def _alter(self, change: Change) -> None:
+    def _apply_account_change(self, change: Change) -> None:
         name = change.account_id
         _expect(name in self.accounts, expected=True, where=change)
         if change.kind == "account.frozen":

@@ -37,6 +37,7 @@ from raftpay_lab.sim.checks.mirror import LedgerMirror, WrongChangeError
 from raftpay_lab.sim.scenarios.clients import DEADLINES_S, RETRY_AFTER_S, ClientProcess
 from raftpay_lab.sim.trace import SimTrace
 
+# Each request for events has one of these page sizes, and waits for one of these times if there is no new event.
 LIMITS: Final = (1, 7, 100)
 WAITS_S: Final = (0.0, 0.3, 3.0)
 _EVENTS_PROPERTY: Final = "the events are those of the log"
@@ -47,9 +48,10 @@ def may_recur(change: Change, losses: list[Loss]) -> bool:
     if change.kind == "account.opened":
         # Each ledger opens the audit log's accounts at its first admin action, with the time of the newest account.
         return change.account_id.startswith(SYSTEM_PREFIX)
-    # Before a restored ledger is opened, each admin action takes one nanosecond.
-    # If that ledger wrongly expected to have lost nothing, the action had a cursor of the old lineage.
-    # Its reader is then rewound like all others, and reads the action again.
+    # An admin action can also recur if it ran on the restored ledger before that was opened. If the ledger wrongly
+    # expected to have lost nothing, the action got a cursor of the old lineage. Its reader is later rewound like all
+    # others, and reads the action again. Before the opening, each action advances the ledger time by one nanosecond,
+    # so such an action is as many nanoseconds after the loss as it is events after it.
     precedes_opening = any(0 < change.time - loss.time == change.sequence - loss.sequence for loss in losses)
     return change.kind == "admin.acted" and precedes_opening
 
@@ -62,19 +64,21 @@ class ChangeReader:
         self._trace = trace
         self._mirror = LedgerMirror()
         self._seen: list[Change] = []
+        # The events that this reader has read, and that a rewind has declared lost.
         self._undone: list[Change] = []
         self._losses: list[Loss] = []
         # `is_done` becomes true when the reader has reached the last event after a call to `catch_up`.
-        self._is_hurried = self.is_done = False
+        self._should_finish = self.is_done = False
 
     def catch_up(self) -> None:
         """Tell the reader to read up to the last event as fast as it can, and then stop."""
-        self._is_hurried = True
+        self._should_finish = True
 
     async def live(self) -> None:
+        """Read pages of events until the reader is done. This is the main task of its process."""
         rng = self.program.rng
         while not self.is_done:
-            is_last = self._is_hurried
+            is_last = self._should_finish
             limit, wait_s = (QUERY_LIMIT_MAX, 0.0) if is_last else (rng.choice(LIMITS), rng.choice(WAITS_S))
             try:
                 page = await self.program.client.changes_page(
@@ -85,12 +89,13 @@ class ChangeReader:
             except NotCommitted:
                 pass
             else:
-                self._take(page.items)
+                self._add_events(page.items)
                 self._losses = page.losses
                 self.is_done = is_last and page.is_end
             await asyncio.sleep(rng.uniform(*RETRY_AFTER_S))
 
     def _rewind(self, error: CursorLost) -> None:
+        """Check that the cluster was right to refuse the cursor, and rebuild the mirror from the surviving events."""
         if not self.program.client_history.has_lost_writes:
             raise self._trace.violated(_EVENTS_PROPERTY, f"nothing was lost, but a reader is told: {error}") from error
         kept = self._seen[: error.sequence]
@@ -103,9 +108,9 @@ class ChangeReader:
         self._mirror = LedgerMirror()
         self._seen = []
         self._undone = self._undone + undone
-        self._take(kept)
+        self._add_events(kept)
 
-    def _take(self, changes: list[Change]) -> None:
+    def _add_events(self, changes: list[Change]) -> None:
         if changes and changes[-1].is_linked:
             raise self._trace.violated(_EVENTS_PROPERTY, f"a page ends inside a chain, with {changes[-1]}")
         try:
@@ -117,22 +122,23 @@ class ChangeReader:
 
     def check(self, ledger: Ledger) -> None:
         """Check the events read against the final ledger. The only unread events allowed are later hold expiries."""
-        first = lineage_of(self._losses[0].rewind_to if self._losses else self._mirror.cursor)
-        logged = list(all_changes(ledger, Lineages(first, tuple(self._losses))))
+        first_lineage = lineage_of(self._losses[0].rewind_to if self._losses else self._mirror.cursor)
+        logged = list(all_changes(ledger, Lineages(first_lineage, tuple(self._losses))))
         count = len(self._seen)
         for undone in self._undone:
-            for now in logged[undone.sequence - 1 : undone.sequence]:
-                is_same = replace(now, cursor=undone.cursor) == undone
-                if now.cursor == undone.cursor or (is_same and not may_recur(now, self._losses)):
-                    raise self._trace.violated(_EVENTS_PROPERTY, f"{undone} was called lost, but there is {now}")
+            # The slice has the event that now has this sequence number, or is empty if there is none.
+            for current in logged[undone.sequence - 1 : undone.sequence]:
+                is_same = replace(current, cursor=undone.cursor) == undone
+                if current.cursor == undone.cursor or (is_same and not may_recur(current, self._losses)):
+                    raise self._trace.violated(_EVENTS_PROPERTY, f"{undone} was called lost, but there is {current}")
         if logged[:count] != self._seen or any(change.kind != "hold.expired" for change in logged[count:]):
-            wrong = next((one for one, other in zip(self._seen, logged, strict=False) if one != other), None)
+            wrong = next((item for item, other in zip(self._seen, logged, strict=False) if item != other), None)
             raise self._trace.violated(
                 _EVENTS_PROPERTY, f"of {len(logged)} it has read {count}; the first wrong one: {wrong}"
             )
-        self._take(logged[count:])
+        self._add_events(logged[count:])
         try:
-            self._mirror.check(one for page in pages(ledger.list_accounts, AccountsQuery()) for one in page)
+            self._mirror.check(item for page in pages(ledger.list_accounts, AccountsQuery()) for item in page)
         except WrongChangeError as error:
             raise self._trace.violated(_EVENTS_PROPERTY, str(error)) from error
 
@@ -141,8 +147,8 @@ def all_changes(ledger: Ledger, lineages: Lineages) -> Iterator[Change]:
     after = "start"
     is_end = False
     while not is_end:
-        at = try_position(after) or ledger.changes.start
-        page = run_slices(ledger.changes.page(at, limit=QUERY_LIMIT_MAX, lineages=lineages))
+        position = try_position(after) or ledger.changes.start
+        page = run_slices(ledger.changes.page(position, limit=QUERY_LIMIT_MAX, lineages=lineages))
         yield from page.items
         after = page.cursor
         is_end = page.is_end
@@ -150,6 +156,7 @@ def all_changes(ledger: Ledger, lineages: Lineages) -> Iterator[Change]:
 
 # Asks for one total per payer account (ids starting with "a"). This leaves out the accounts that a fault may corrupt.
 _PER_ACCOUNT_QUERY: Final = BalancesQuery("a", depth=9)
+# The reader stops after this many sums.
 _SUMS_MAX: Final = 24
 _SUMS_PROPERTY: Final = "sums are exact"
 
@@ -164,12 +171,13 @@ class BalanceSheetReader:
         self.sheets: list[BalanceSheet] = []
 
     async def live(self) -> None:
+        """Repeatedly sum the present balances, and ask for an earlier sum again. Stop once payments are lost."""
         rng = self.program.rng
         client_history = self.program.client_history
         while len(self.sheets) < _SUMS_MAX:
             await asyncio.sleep(rng.uniform(0.05, 0.5))
             try:
-                known = client_history.latest_time
+                acknowledged_time = client_history.latest_time
                 self.sheets.append(await self._sum(_PER_ACCOUNT_QUERY))
                 earlier = rng.choice(self.sheets)
                 again = await self._sum(replace(_PER_ACCOUNT_QUERY, at=earlier.time))
@@ -180,9 +188,9 @@ class BalanceSheetReader:
                     ) from error
             if client_history.has_lost_writes:
                 return
-            if self.sheets[-1].time < known:
+            if self.sheets[-1].time < acknowledged_time:
                 raise self._trace.violated(
-                    _SUMS_PROPERTY, f"{self.sheets[-1]} lacks a payment that was answered at {known}"
+                    _SUMS_PROPERTY, f"{self.sheets[-1]} lacks a payment that was answered at {acknowledged_time}"
                 )
             if again.items != earlier.items:
                 raise self._trace.violated(
@@ -190,6 +198,7 @@ class BalanceSheetReader:
                 )
 
     async def _sum(self, query: BalancesQuery) -> BalanceSheet:
+        """Collect one sum from its partial answers. Each request may do only a little work, so there are many."""
         aggregator = BalanceAggregator(query)
         rng = self.program.rng
         while True:
@@ -208,12 +217,19 @@ class BalanceSheetReader:
         waiting = [sheet for sheet in self.sheets if sheet.items]
         for change in all_changes(ledger, Lineages("0")):
             mirror.add(change)
+            # A cursor has the form LINEAGE-ROW-ACCOUNT. Compare the positions without the lineage.
             while waiting and waiting[0].position.split("-")[1:3] == change.cursor.split("-")[1:3]:
                 expected = [
                     GroupTotals(
-                        id_, a.currency, 1, a.debits_pending, a.debits_posted, a.credits_pending, a.credits_posted
+                        id_,
+                        account.currency,
+                        1,
+                        account.debits_pending,
+                        account.debits_posted,
+                        account.credits_pending,
+                        account.credits_posted,
                     )
-                    for id_, a in sorted(mirror.accounts.items())
+                    for id_, account in sorted(mirror.accounts.items())
                     if id_.startswith(_PER_ACCOUNT_QUERY.prefix)
                 ]
                 if (sheet := waiting.pop(0)).items != expected or change.is_linked:

@@ -2,12 +2,12 @@
 
 A new client with the addresses of all sites pays, reads a balance and follows the events, one request after the other.
 These rules must hold:
-1. A payment succeeds within RESUME_S. With a slow target, RESUME_ROUND_TRIPS of its round trips are added.
+1. A payment succeeds within RESUME_S. With a slow backup target, RESUME_ROUND_TRIPS round trips are added.
 2. Within SETTLE_S more, a calm period of CALM_S has begun. It has no election, and every request in it is answered
    within PROMPT_S, plus PROMPT_ROUND_TRIPS. So leaders stop changing, and silent or replaced nodes slow nobody down.
-3. Requests of the same client that wait for history change nothing in that.
-4. If the target is away and the cluster has a lease, payments stop. Reads then go on while the lease must last, and
-   there is a calm period without elections all the same.
+3. Rules 1 and 2 also hold while other requests of the same client wait for sealed history that a node lacks.
+4. If the target is away and the cluster has a lease, payments stop. Reads must go on for LEASE_LEFT_SHARE of the
+   lease, and there must still be a calm period without elections.
 5. If the leader leaves while one follower has much left to apply, a payment succeeds within SUCCESSION_S.
 """
 
@@ -41,8 +41,9 @@ PROMPT_ROUND_TRIPS: Final = 6
 LEASE_LEFT_SHARE: Final = 1 / 3
 # This many requests of the client wait for history at the same time.
 _WAITING_REQUESTS: Final = 3
-# The numbers of the transfers that they try, to find some in a missing segment.
+# These requests refer to the workload's transfers with these numbers, so that some need a segment that is missing.
 _OLD_TRANSFERS: Final = range(1, 120, 5)
+# The pause between two requests of a series.
 _THINK_S: Final = 0.4
 _DEADLINE_S: Final = 10.0
 _FROM = "lasting-from"
@@ -58,6 +59,7 @@ class RequestSeries:
     def __init__(self, what: str, now_s: Callable[[], float]) -> None:
         self._what = what
         self._now_s = now_s
+        # A request that takes longer than this counts as slow.
         self.prompt_s = PROMPT_S
         # When the latest request began, and when the latest successful one did.
         self._began_s = now_s()
@@ -76,6 +78,7 @@ class RequestSeries:
                 self.succeeded_from_s = self._began_s
                 if (took_s := self._now_s() - self._began_s) > self.prompt_s:
                     self._note_trouble(f"took {took_s:.1f} s")
+            # Set the start of the next request now, so that the pause does not make a request look overdue.
             self._began_s = self._now_s() + _THINK_S
             await asyncio.sleep(_THINK_S)
 
@@ -89,6 +92,7 @@ class RequestSeries:
         return self._now_s() if self._now_s() - self._began_s > self.prompt_s else self._troubled_s
 
     def succeeded_after(self, moment_s: float) -> bool:
+        """Return whether a request that began at `moment_s` or later has succeeded."""
         return self.succeeded_from_s is not None and self.succeeded_from_s >= moment_s
 
     def __str__(self) -> str:
@@ -170,6 +174,7 @@ class ProgressChecker:
             raise self._violated("payments go on while a fault lasts", f"none in {within_s:g} s: {self._payments}")
 
     def _demand_fit_successor(self, how: LeaderExit) -> None:
+        """Check rule 5: slow down one follower, remove the leader, and demand that payments resume in time."""
         self._demand_calm(self._payments, self._reads)
         cure = self.injector.try_slow_down_follower()
         if cure is None:
@@ -194,12 +199,13 @@ class ProgressChecker:
             raise self._violated("reads go on until the lease ends", str(self._reads))
 
     def _demand_calm(self, *series: RequestSeries) -> None:
+        """Demand a calm period in time (rule 2): no election, and no failed or slow request in any of `series`."""
         invariants = self._cluster.world.invariants
         began_s = self._now_s()
         calm_s = CALM_S + 2 * (self._payments.prompt_s - PROMPT_S)
 
         def calm_since_s() -> float:
-            return max(began_s, invariants.elected_s, *(one.troubled_s for one in series))
+            return max(began_s, invariants.elected_s, *(requests.troubled_s for requests in series))
 
         def is_calm() -> bool:
             return self._now_s() - calm_since_s() >= calm_s
@@ -236,7 +242,11 @@ class ProgressChecker:
         await self._program.client.lookup_accounts([_TO], deadline_s=_DEADLINE_S)
 
     def _begin_old_payment(self, number: int) -> None:
-        """Capture the workload's early transfers in turn. Each capture will be refused, but only history can tell."""
+        """Start a task that tries to capture its share of the workload's early transfers, one after the other.
+
+        Each capture will be refused, but the ledger must first look up the old transfer, which may be in a missing
+        segment. `number` says which of the _WAITING_REQUESTS tasks this is.
+        """
 
         async def capture(target: int) -> None:
             transfer = Transfer(

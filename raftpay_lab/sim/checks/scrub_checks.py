@@ -1,5 +1,8 @@
 """Configures disk scrubbing for a simulated run, and checks what the scrubber finds and repairs.
 
+The *scrubber* is a node's background task that rereads all of its files, and repairs those that are damaged. node.py
+gives each simulated node a `WatchedScrubbing` in its place.
+
 These rules must hold:
 1. The scrubber reports only real damage, even if files are compacted, truncated or replaced while it reads them.
 2. A rewritten entry equals the original byte for byte, and does not count as synced before it is on disk.
@@ -74,8 +77,8 @@ class WatchedScrubbing(Scrubber):
         self._on_whole = on_whole
         # For each file found damaged, the number of disk faults up to then, and the file's undamaged content.
         self._found: dict[str, tuple[int, bytes | None]] = {}
-        # Recorded as the scrubber starts on a file: the disk's fault count, and whether that file is damaged.
-        self._looked = (0, False)
+        # The disk's fault count (`strikes`) when the scrubber started on a file, and whether that file was damaged.
+        self._state_before_read = (0, False)
         self._sim_disk.has_spilled |= isinstance(self._disk, SpillDisk)
 
     @property
@@ -91,7 +94,7 @@ class WatchedScrubbing(Scrubber):
             self._on_whole()
 
     async def _check(self, item: ScrubItem) -> None:
-        self._looked = self._sim_disk.strikes, self._sim_disk.is_damaged(item.name)
+        self._state_before_read = self._sim_disk.strikes, self._sim_disk.is_damaged(item.name)
         await super()._check(item)
 
     def _note_found(self, name: str) -> None:
@@ -99,8 +102,10 @@ class WatchedScrubbing(Scrubber):
         self._invariants.counts.scrub_found += 1
         self._invariants.trace.note("scrub found", self._name, name)
         disk = self._sim_disk
+        # A lookup file that was kept in memory while the disk was full is really missing after a crash.
         is_lost = disk.has_spilled and name.endswith(LOOKUP_SUFFIX) and not disk.exists(name)
-        if self._looked == (disk.strikes, False) and not is_lost:
+        # The file was intact when the scrubber started on it, and no fault has struck the disk since.
+        if self._state_before_read == (disk.strikes, False) and not is_lost:
             raise self._violated("scrubbing reports only damage", f"calls {name} damaged, and it is not")
         self._found[name] = disk.strikes, disk.undamaged_bytes(name)
 
@@ -108,7 +113,7 @@ class WatchedScrubbing(Scrubber):
         super()._note_repaired(name)
         self._invariants.counts.scrub_repaired += 1
         self._invariants.trace.note("scrub repaired", self._name, name)
-        strikes, right = self._found.pop(name)
+        strikes, original = self._found.pop(name)
         disk = self._sim_disk
         # Skip the check if the file has been deleted since, or if a new fault may have damaged it again.
         if not disk.exists(name) or disk.strikes > strikes:
@@ -118,8 +123,8 @@ class WatchedScrubbing(Scrubber):
         number = segment_number(name.rpartition("/")[2])
         if number is not None:
             self._check_segment(name, number)
-        elif not name.startswith(FOLDER) and right is not None and disk.undamaged_bytes(name) is not None:
-            self._check_same(name, right)
+        elif not name.startswith(FOLDER) and original is not None and disk.undamaged_bytes(name) is not None:
+            self._check_same(name, original)
 
     def unrepaired(self) -> list[str]:
         """Return the damaged files that a scrub pass should have found and repaired.
@@ -131,51 +136,52 @@ class WatchedScrubbing(Scrubber):
         damaged = self._sim_disk.damaged()
         names = {*(file.name for file in archive.files), *archive.derived, *self._parts.snapshots.store.tables.in_use}
         segments = [
-            reading for number in self._journal.segment_numbers if (reading := self._journal.expected_segment(number))
+            segment for number in self._journal.segment_numbers if (segment := self._journal.expected_segment(number))
         ]
         return sorted(damaged & names) + [
-            reading.name
-            for reading in segments
-            if reading.name in damaged - self._unrepaired.keys() and self._is_damaged(reading)
+            segment.name
+            for segment in segments
+            if segment.name in damaged - self._unrepaired.keys() and self._is_damaged(segment)
         ]
 
-    def _is_damaged(self, reading: ExpectedSegment) -> bool:
+    def _is_damaged(self, segment: ExpectedSegment) -> bool:
         """Return whether a journal segment's header or entries are damaged. The padding between them is ignored."""
         disk = self._sim_disk
         entries = self._invariants.entries
-        first = reading.header.first_index
+        first = segment.header.first_index
         places = [(0, HEADER_BYTES)]
-        for index, (offset, term) in enumerate(zip(reading.offsets, reading.terms, strict=True), first):
+        for index, (offset, term) in enumerate(zip(segment.offsets, segment.terms, strict=True), first):
             places.append((offset, offset + RECORD_HEADER_BYTES + len(entries[index, term][0])))
-        return any(disk.is_damaged_within(reading.name, *place) for place in places)
+        return any(disk.is_damaged_within(segment.name, *place) for place in places)
 
     def _check_segment(self, name: str, number: int) -> None:
         """Check that the synced part of a repaired journal segment equals what was originally appended."""
-        reading = self._journal.expected_segment(number)
-        if reading is None:
+        segment = self._journal.expected_segment(number)
+        if segment is None:
             return
-        if self._is_damaged(reading):
+        if self._is_damaged(segment):
             raise self._violated("repairs are right", f"reports {name} as repaired: not all of it is")
         file = self._sim_disk.open(name)
         try:
-            header = decode_segment_header(file.pread(SEGMENT_HEADER_BYTES, 0), name, reading.header.cluster)
+            header = decode_segment_header(file.pread(SEGMENT_HEADER_BYTES, 0), name, segment.header.cluster)
         except StorageError as error:
             raise self._violated("repairs are right", f"reports {name} as repaired: {error}") from error
-        if header != reading.header:
+        if header != segment.header:
             raise self._violated("repairs are right", f"gives {name} the header {header}")
-        for index in range(reading.header.first_index, reading.header.first_index + len(reading.terms)):
+        for index in range(segment.header.first_index, segment.header.first_index + len(segment.terms)):
             payload = self._invariants.entries[index, self._journal.term_at(index)][0]
             if self._journal.payload_on_disk(index, len(payload)) != payload:
                 raise self._violated("repairs are right", f"reports entry {index} as repaired, and it differs")
 
-    def _check_same(self, name: str, right: bytes) -> None:
+    def _check_same(self, name: str, original: bytes) -> None:
+        """Check that a repaired file has its original content, or an equivalent encoding of it."""
         file = self._sim_disk.open(name)
-        found = file.pread(file.size(), 0)
-        if is_segment_file(name) and have_same_rows(found, right):
+        repaired = file.pread(file.size(), 0)
+        if is_segment_file(name) and have_same_rows(repaired, original):
             return
         # A lookup file may be rebuilt in its other layout. A node writes the row-major one only while it knows that the
         # cluster has been upgraded, which it may have to learn again after a restart.
-        if found != right and {right[:_MAGIC_BYTES], found[:_MAGIC_BYTES]} != _LOOKUP_MAGICS:
+        if repaired != original and {original[:_MAGIC_BYTES], repaired[:_MAGIC_BYTES]} != _LOOKUP_MAGICS:
             raise self._violated("repairs are right", f"reports {name} as repaired, and it differs from before")
 
     def _violated(self, promise: str, what: str) -> ViolationError:

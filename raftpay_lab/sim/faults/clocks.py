@@ -2,6 +2,8 @@
 
 At any moment, a majority of the clocks is correct to within RIGHT_S. The other clocks may show any time, and jump while
 their nodes run.
+
+simulation.py calls `begin`, the `clock` fault calls `set_wrong`, and a simulated leader calls `check` as it proposes.
 """
 
 import random
@@ -21,7 +23,8 @@ DRIFT_S: Final = 0.7
 LATE_S: Final = 8.0
 # A wrong clock is off by about one of these amounts. The largest cover machines that boot in 1970 or at a random date.
 SIZES_S: Final = (0.001, 2.0, 20.0, 3600.0, 86_400.0 * 365, 86_400.0 * 365 * 400)
-_time_of: Final = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw])
+# After its version byte, a command is a msgpack pair of its timestamp and its requests.
+_command_decoder: Final = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw])
 
 
 # A corrected clock still counts as wrong for this long, because a leader that read the wrong time and was then cut off
@@ -33,8 +36,11 @@ class HasWallClock(Protocol):
     """The attributes of a `SimNode` that the clock faults and checks use."""
 
     name: str
+    # How far the wall clock is ahead of the true time.
     wall_offset_ns: int
+    # The simulated time at which the wall clock was last corrected.
     clock_right_s: float
+    # The node's setting `[clocks] error_max_s`.
     clock_error_max_s: float
 
 
@@ -56,8 +62,8 @@ def set_wrong(
 ) -> Callable[[], None] | None:
     """Set one node's clock wrong and return a function that corrects it. Return None if too many clocks are wrong.
 
-    Two clocks may be wrong at once only if `members` has five nodes and no `spares`. With four or six, one node is
-    there to be added later, so the membership changes during the run.
+    Two clocks may be wrong at once only if `members` has five nodes and the number of `spares` is 0. A list of four or
+    six includes a node that may be added later, so the membership can change during the run.
     """
     wrong = {member.name} | {
         other.name
@@ -82,7 +88,7 @@ def check(trace: SimTrace, member: HasWallClock, payload: bytes, now_ns: int, *,
     Timestamps decide when holds expire, so this ensures that no hold expires more than `clock_error_max_s` early. A
     leader's timestamps may also lag by `suspended_s`, the time for which its machine was frozen.
     """
-    ahead_s = (_time_of.decode(memoryview(payload)[1:])[0] - now_ns) / 1e9
-    reach_s = member.clock_error_max_s / 2 + RIGHT_S + DRIFT_S
-    if not -reach_s - LATE_S - suspended_s <= ahead_s <= reach_s:
+    ahead_s = (_command_decoder.decode(memoryview(payload)[1:])[0] - now_ns) / 1e9
+    tolerance_s = member.clock_error_max_s / 2 + RIGHT_S + DRIFT_S
+    if not -tolerance_s - LATE_S - suspended_s <= ahead_s <= tolerance_s:
         raise trace.violated("time is the cluster's", f"{member.name} gives a command a time {ahead_s:.1f} s ahead")

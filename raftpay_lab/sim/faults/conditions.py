@@ -1,6 +1,7 @@
-"""The conditions of nodes and links that can last for good. Each is a method, and `lift` ends them all.
+"""Faults of simulated nodes and links that last until they are lifted, such as a frozen process or a thin link.
 
-lasting_faults.py draws some of them for a seed. The tests try each one, and each pair, in a matrix.
+Each of these *conditions* is a method of `LastingConditions`, and `lift` ends them all. lasting_faults.py draws some of
+them for a seed. tests/lab/sim/test_fault_matrix.py tries them alone and in pairs.
 """
 
 from collections.abc import Callable
@@ -16,12 +17,13 @@ from raftpay_lab.sim.world.disk import PLENTY_BYTES
 from raftpay_lab.sim.world.network import LinkProfile
 from raftpay_lab.sim.world.node import SYNC_S, SimNode
 
+# A condition that the node could undo by itself is imposed again at this interval.
 _REPEAT_EVERY_S: Final = 0.2
 _FOR_EVER_S: Final = 1e6
-# The sampler begins its next probe of an idle disk at most this long after the last one has ended.
+# A real node times an idle disk with fsyncs of its own. It pauses at most this long between two such probes.
 _PROBE_PAUSE_S: Final = 1.0
 _HOUR_NS: Final = 3600 * 10**9
-# A link's round trip rises in this many steps of a tenth of a second. A jump would look like a short cut.
+# A link's round trip rises in this many steps of 0.1 s. A sudden jump would look like a brief loss of the link.
 _LAG_STEPS: Final = 50
 _WIDE_LINK: Final = LinkProfile(round_trip_s=0.0006, bytes_s=1e9, narrow_bytes_s=1e9, is_deep=False)
 
@@ -35,6 +37,7 @@ class LastingConditions:
         self._cluster = cluster
         self._world = cluster.world
         self._network = cluster.world.network
+        # The functions that undo the imposed conditions. `lift` calls them in reverse order.
         self._endings: list[Callable[[], object]] = []
         # For each stuck node, the function that lets it apply entries again.
         self._resumes: dict[str, Callable[[], None]] = {}
@@ -73,7 +76,7 @@ class LastingConditions:
         self._endings.append(member.process.loop.resume)
 
     def slow_disk(self, member: SimNode, sync_s: float = 3.0) -> None:
-        """Let each fsync take `sync_s`, including the one with which a real node's sampler times an idle disk."""
+        """Let each fsync take `sync_s`. Also report such fsyncs to the health monitor, as the idle probes would."""
 
         def end_probe() -> None:
             if (process := member.process) is not None and process.is_open:
@@ -98,6 +101,7 @@ class LastingConditions:
         def fill() -> None:
             if (process := member.process) is not None and process.is_open:
                 process.journal._allocator.is_full = True
+            # Shrink the capacity to exactly the space in use.
             member.disk.capacity_bytes = PLENTY_BYTES
             member.disk.capacity_bytes -= member.disk.free_bytes()
             self._after(_REPEAT_EVERY_S, fill)
@@ -106,6 +110,7 @@ class LastingConditions:
         self._endings.append(lambda: setattr(member.disk, "capacity_bytes", PLENTY_BYTES))
 
     def starve(self, member: SimNode, stalled_share: float) -> None:
+        """Take the fraction `stalled_share` of the processor time away from the process."""
         assert member.process is not None
         self._endings.append(throttle(self._world.schedule, member.process.loop, stalled_share))
 
@@ -136,6 +141,7 @@ class LastingConditions:
         self._endings.append(partial(self._network.unblock, sender, receiver))
 
     def cut(self, one: str, other: str) -> None:
+        """Lose the packets in both directions."""
         self.block(one, other)
         self.block(other, one)
 

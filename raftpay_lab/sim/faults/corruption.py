@@ -1,4 +1,4 @@
-"""Silently corrupts a simulated node's files or its memory, on behalf of faults.py.
+"""Silently corrupts a simulated node's files or its memory, on behalf of injector.py.
 
 A disk fault flips a bit, makes sectors unreadable, or misdirects a write. If the node needs the damaged data, it must
 report the damage and stay down. It must never vote while it lacks entries that it has acknowledged.
@@ -19,6 +19,7 @@ from raftpay.storage.table_files import TABLES_FOLDER
 from raftpay_lab.sim.trace import SimTrace
 from raftpay_lab.sim.world.node import SimNode
 
+# Damage that aims at a file's header lands within this many bytes of its start.
 HEADER_BYTES = 64
 # Damage that aims at a journal's newest record lands within this many bytes before the end of the used part.
 NEWEST_BYTES = 600
@@ -31,7 +32,7 @@ KEEPS_RUNNING_SHARE = 0.8
 
 def flip_bit(member: SimNode, rng: random.Random) -> None:
     """Flip a random bit in one of a node's files. Do not also cut the power: the flip could pass for a torn write."""
-    place = _place(member, rng)
+    place = _pick_place(member, rng)
     if place is not None:
         name, offset = place
         # A third of the flips hit the file's header, which describes the rest of the file.
@@ -61,17 +62,17 @@ def flip_bit_of_entry(leader: SimNode, follower: str, rng: random.Random) -> boo
     if match_index is None:
         return False
     lacked = range(max(journal.first_index, match_index + 1), journal.synced_index + 1)
-    read = [index for index in lacked if journal.payload_in_memory(index) is None]
-    if not read:
+    only_on_disk = [index for index in lacked if journal.payload_in_memory(index) is None]
+    if not only_on_disk:
         return False
-    name, start, stop = journal.place_of(rng.choice(read))
+    name, start, stop = journal.place_of(rng.choice(only_on_disk))
     leader.disk.flip_bit(name, rng.randrange(start, stop), rng.randrange(8))
     return True
 
 
 def fail_sectors(member: SimNode, rng: random.Random, trace: SimTrace) -> None:
     """Make a few sectors of a random file unreadable until they are written again."""
-    place = _place(member, rng)
+    place = _pick_place(member, rng)
     if place is not None:
         length = rng.choice([1, SECTOR_BYTES, 8 * SECTOR_BYTES])
         member.disk.fail_sectors(*place, length)
@@ -79,17 +80,21 @@ def fail_sectors(member: SimNode, rng: random.Random, trace: SimTrace) -> None:
 
 
 def misdirect(member: SimNode, rng: random.Random, trace: SimTrace, landed: Callable[[], None]) -> None:
-    """Make one of the node's next writes land in another sector of its file, in another file, or nowhere."""
+    """Make one of the node's next writes land in another sector of its file, in another file, or nowhere.
+
+    `landed` is called when that write happens.
+    """
 
     def landing(name: str, offset: int) -> tuple[str, int] | None:
         landed()
         way = rng.random()
         size = member.disk.open(name).size() if member.disk.exists(name) else 0
-        place = (name, rng.randrange(size)) if way < 0.5 and size > 0 else _place(member, rng)
+        place = (name, rng.randrange(size)) if way < 0.5 and size > 0 else _pick_place(member, rng)
         if way > 0.9 or place is None:
             trace.note("misdirected", member.name, name, offset, "nowhere")
             return None
         target, start = place
+        # Keep the write's position within its sector, so that only the sector is wrong.
         start += offset % SECTOR_BYTES - start % SECTOR_BYTES
         trace.note("misdirected", member.name, name, offset, target, start)
         return target, start
@@ -104,17 +109,18 @@ def misdirect_newest(member: SimNode, rng: random.Random, trace: SimTrace) -> No
     damage, not a torn write. To keep that copy intact, the fault waits for a segment with enough free space.
     """
 
-    def behind(offset: int, size: int) -> int:
+    def far_offset(offset: int, size: int) -> int:
+        """Return `offset`, moved on by as many whole sectors as leave HEADER_BYTES before the end of the file."""
         return offset + (size - offset - HEADER_BYTES) // SECTOR_BYTES * SECTOR_BYTES
 
     def is_wanted(name: str, offset: int) -> bool:
         process = member.process
         is_append = process is not None and process.is_open and process.journal.next_place == (name, offset)
-        return is_append and behind(offset, member.disk.open(name).size()) >= offset + AHEAD_BYTES
+        return is_append and far_offset(offset, member.disk.open(name).size()) >= offset + AHEAD_BYTES
 
     def landing(name: str, offset: int) -> tuple[str, int]:
         member.is_damaged = True
-        target = behind(offset, member.disk.open(name).size())
+        target = far_offset(offset, member.disk.open(name).size())
         trace.note("misdirected", member.name, name, offset, name, target)
         member.crash_soon(rng.randint(1, 3), is_power_lost=True)
         return name, target
@@ -127,7 +133,7 @@ def keeps_running(member: SimNode, rng: random.Random) -> bool:
     return member.is_scrubbed and rng.random() < KEEPS_RUNNING_SHARE
 
 
-def _place(member: SimNode, rng: random.Random) -> tuple[str, int] | None:
+def _pick_place(member: SimNode, rng: random.Random) -> tuple[str, int] | None:
     """Pick a random file and byte offset on the node's disk to damage, or return None if the chosen folder is empty."""
     disk = member.disk
     folder = rng.choice(["journal", "journal", "snapshots", "snapshots", "index", "archive", ""])
@@ -153,6 +159,7 @@ def _place(member: SimNode, rng: random.Random) -> tuple[str, int] | None:
 DETECTION_S_MAX: Final = 2.5
 # The time towards DETECTION_S_MAX is counted in steps of this length, which is about how often a payer sends a request.
 POLL_S: Final = 0.25
+# The pairs of fault kind and role that cannot occur, because only followers get a corrupted balance.
 IMPOSSIBLE_ALTERATIONS: Final = {("alter", role) for role in ("leader", "candidate", "down")}
 
 
@@ -167,31 +174,36 @@ def corrupt_balance(member: SimNode, rng: random.Random, struck: Counter[tuple[s
     if process is None or member.role != "follower" or member.is_damaged or member.world.site.is_used:
         return False
     accounts = process.replica.ledger._tables.accounts
+    # The workload opens accounts whose ids begin with "x", but never pays with them. Their balances stay 0.
     rows = [row for row, account_id in enumerate(accounts.ids) if account_id.startswith("x")]
     if not rows:
         return False
     member.altered_row = rng.choice(rows)
     accounts.credits_posted[member.altered_row] ^= 1 << rng.randrange(40)
     member.is_threatened = True
-    before = struck.total()
+    faults_before = struck.total()
     schedule = member.world.schedule
     history = member.world.history
 
-    def look(floor: int, answered_s: float) -> None:
-        is_alone = struck.total() == before + 1 and not under_way
-        if member.process is not process or not is_altered(member) or not is_alone:
+    def check_detection(earlier_floor: int, answered_s: float) -> None:
+        """Add up in `answered_s` for how long the node has served with the corrupt balance, up to the limit.
+
+        `history.floor` is the latest ledger time in any answer, and `earlier_floor` is its value at the last poll.
+        """
+        is_only_fault = struck.total() == faults_before + 1 and not under_way
+        if member.process is not process or not is_altered(member) or not is_only_fault:
             return
-        if history.floor > floor and process.replica.ledger.time >= floor:
+        if history.floor > earlier_floor and process.replica.ledger.time >= earlier_floor:
             answered_s += POLL_S
         if answered_s >= DETECTION_S_MAX:
             raise member.world.invariants.trace.violated(
                 "a diverged ledger is noticed",
                 f"{member.name} has answered for {DETECTION_S_MAX} s from a corrupt balance",
             )
-        schedule.after(POLL_S, look, history.floor, answered_s)
+        schedule.after(POLL_S, check_detection, history.floor, answered_s)
 
     if not under_way:
-        schedule.after(POLL_S, look, history.floor, 0.0)
+        schedule.after(POLL_S, check_detection, history.floor, 0.0)
     return True
 
 

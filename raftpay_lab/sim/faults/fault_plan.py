@@ -1,4 +1,7 @@
-"""Draws a run's fault plan from its seed: a list of which faults strike when. faults.py carries the plan out."""
+"""Draws a run's fault plan from its seed: a list of which faults strike when.
+
+injector.py carries the plan out, and its KINDS describes each kind of fault.
+"""
 
 import random
 from collections.abc import Sequence
@@ -13,6 +16,7 @@ PAUSE_S: Final = 0.45
 EXILE_S: Final = (0.5, 2.5)
 # A fault with this start time strikes after the clients are done, when no load or other fault can hide its effect.
 AT_THE_END_S: Final = float("inf")
+# The kinds of fault that may strike at the end. A wipe is twice as likely as each of the others.
 LAST_KINDS: Final = ("kill", "power", "blackout", "wipe", "wipe")
 # Faults come in bursts (storms) that last a time in this range. Most runs have a fault-free lull between two storms, so
 # that the cluster commits entries which later faults could lose.
@@ -25,8 +29,8 @@ SWARM_KINDS_MAX: Final = 5
 VOLUMES_SHARE: Final = 0.35
 # In this fraction of runs, nodes are slowed down for longer than a burst of faults lasts.
 SICKNESS_SHARE: Final = 0.4
-# A run that seals history has one more wipe in each of these periods. They are numbered from _FIRST_REFILL on, so that
-# the run's other faults keep their numbers.
+# A run that seals history has one extra wipe of a disk in each of these periods. These faults are numbered from
+# _FIRST_REFILL on, so that the run's other faults keep their numbers.
 REFILLS_S: Final = ((1.5, 3.0), (3.0, 5.0), (5.0, 8.0))
 _FIRST_REFILL: Final = 2000
 
@@ -35,7 +39,7 @@ _FIRST_REFILL: Final = 2000
 class Fault:
     """One planned fault, with its kind, its start time and its duration."""
 
-    # The fault's position in the plan.
+    # Identifies the fault within its run, as for `raftpay sim --only`.
     number: int
     at_s: float
     kind: str
@@ -52,7 +56,7 @@ class Fault:
 
 def draw_fault_plan(rng: random.Random, kinds: Sequence[str], *, first_s: float, last_s: float) -> list[Fault]:
     """Draw faults of these kinds between `first_s` and `last_s`. The mix and the rate of faults differ by run."""
-    others = [kind for kind in kinds if kind in volume_faults.KINDS]
+    volume_kinds = [kind for kind in kinds if kind in volume_faults.KINDS]
     has_sickness = slow_nodes.KIND in kinds
     kinds = [kind for kind in kinds if kind not in (*volume_faults.KINDS, slow_nodes.KIND)]
     if len(kinds) > SWARM_KINDS_MAX and rng.random() < SWARMS:
@@ -77,16 +81,18 @@ def draw_fault_plan(rng: random.Random, kinds: Sequence[str], *, first_s: float,
             lasts_s = rng.uniform(*EXILE_S)
             storm_end_s = max(storm_end_s, at_s + lasts_s)
         faults.append(Fault(len(faults), at_s, kind, whom, lasts_s, rng.getrandbits(48)))
-    last = rng.choice([*LAST_KINDS, ""])
-    if last in kinds:
+    # The empty name is no kind, so it gives a run without a fault at the end.
+    last_kind = rng.choice([*LAST_KINDS, ""])
+    if last_kind in kinds:
         whom = rng.choice(["leader", "follower", "follower"])
-        faults.append(Fault(len(faults), AT_THE_END_S, last, whom, 0.0, rng.getrandbits(48)))
+        faults.append(Fault(len(faults), AT_THE_END_S, last_kind, whom, 0.0, rng.getrandbits(48)))
     # Volume faults and slow nodes are drawn last, so that a seed's other faults are the same with and without them.
-    if others and (not kinds or rng.random() < VOLUMES_SHARE):
+    # If no other kinds were asked for, they are always drawn.
+    if volume_kinds and (not kinds or rng.random() < VOLUMES_SHARE):
         for _ in range(rng.randint(1, 3)):
             at_s = rng.uniform(first_s, last_s - 2.0)
             lasts_s = rng.uniform(0.3, 2.5)
-            faults.append(Fault(len(faults), at_s, rng.choice(others), "any", lasts_s, rng.getrandbits(48)))
+            faults.append(Fault(len(faults), at_s, rng.choice(volume_kinds), "any", lasts_s, rng.getrandbits(48)))
     if has_sickness and (not kinds or rng.random() < SICKNESS_SHARE):
         for _ in range(rng.randint(1, 4)):
             at_s = rng.uniform(first_s, last_s - 5.0)

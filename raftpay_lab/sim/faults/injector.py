@@ -2,6 +2,9 @@
 
 The plan is a list, so that a failing run can be shortened by leaving faults out. A fault's victim is chosen only when
 it strikes. Coverage is counted by the victim's Raft role at that moment.
+
+Each cluster has one `FaultInjector`, and fault_plan.py draws its plan. A fault's *ending* is the function that undoes
+it, for example by restarting a node. A *trigger* delays a fault until a node starts an activity such as a snapshot.
 """
 
 import random
@@ -61,8 +64,9 @@ FETCH_S_MAX: Final = 1.5
 BEHIND_S_MAX: Final = 4.0
 # A fault that waits for the leader to compact its log checks at this interval.
 POLL_S: Final = 0.1
-# While a leader is cut off, the fault checks at this interval whether another node has become leader.
+# While a leader is cut off, `_recall` checks at this interval whether another node has become leader.
 RECALL_S: Final = 0.02
+# An exile that waits for such a change of leader ends after this time at the latest.
 RECALLED_S_MAX: Final = 4.0
 
 
@@ -88,24 +92,27 @@ class FaultInjector:
         self._on_restart = on_restart
         # Counts the faults that had an effect, by kind and by the victim's role.
         self.coverage: Counter[tuple[str, str]] = Counter()
-        # For each active fault's number, the function that ends it. `stop` calls all that remain.
+        # For each active fault's number, the function that ends it. `stop` calls all that remain. An exile has a second
+        # ending, under the key -1 - number, which releases the messages that it held back.
         self._endings: dict[int, Callable[[], None]] = {}
         self._is_over = False
+        # Whether the fault that is being injected could not strike, and so does not count as coverage.
         self._has_missed = False
-        self._last: list[Fault] = []
+        # The faults that `stop` injects.
+        self._final_faults: list[Fault] = []
         # The faults at the end of a run must not kill this node, whose memory holds the only good copy of some data.
         self._spared: SimNode | None = None
 
     def start(self, faults: Sequence[Fault]) -> None:
         for fault in faults:
             if fault.at_s == AT_THE_END_S:
-                self._last.append(fault)
+                self._final_faults.append(fault)
             else:
                 self._schedule.at(fault.at_s, self._strike, fault)
 
     def stop(self) -> None:
         """Inject the faults planned for the very end, then end all active faults so that the cluster can recover."""
-        for fault in self._last:
+        for fault in self._final_faults:
             self._strike(fault)
         self._is_over = True
         for member in self._members:
@@ -136,7 +143,7 @@ class FaultInjector:
             self._schedule.after(fault.lasts_s, self._end, fault.number)
 
     def _miss(self) -> Callable[[], None] | None:
-        """Record that the current fault could not strike, for example because its victim is down."""
+        """Record that the current fault could not strike, as when its victim is down. Return None, for no ending."""
         self._has_missed = True
         return None
 
@@ -161,7 +168,8 @@ class FaultInjector:
 
     # ---- process faults; a killed node is restarted when its fault ends
 
-    def _down(self, names: list[str]) -> "_Restart":
+    def _restart_of(self, names: list[str]) -> "_Restart":
+        """Return an ending that restarts these nodes. While it is registered, they stay down."""
         return _Restart(names, self._on_restart)
 
     def _kill(self, fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
@@ -177,41 +185,43 @@ class FaultInjector:
         return self._end_process(fault, member)
 
     def _end_process(self, fault: Fault, member: SimNode) -> Callable[[], None]:
-        ending = self._down([member.name])
-        self._hold(fault, ending)
+        ending = self._restart_of([member.name])
+        self._register_ending(fault, ending)
         member.end(why="killed")
         return ending
 
-    def _kill_others(self, member: SimNode, are_all: bool) -> None:
+    def _kill_others(self, fetcher: SimNode, kills_all: bool) -> None:
+        """Kill the leader while `fetcher` fetches a snapshot. With `kills_all`, kill every node but `fetcher`."""
         leader = leader_of(self._members)
-        if self._is_over or leader is None or leader is member:
+        if self._is_over or leader is None or leader is fetcher:
             return
-        others = [other for other in self._members if other is not member] if are_all else [leader]
+        others = [other for other in self._members if other is not fetcher] if kills_all else [leader]
         # Kill the leader first, so that the node that fetched the snapshot has a chance to be elected.
         others.sort(key=lambda other: other is not leader)
         for other in others:
             other.end(why="killed, a snapshot was being fetched")
 
     def _power(self, _fault: Fault, member: SimNode, _rng: random.Random) -> Callable[[], None]:
-        ending = self._down([member.name])
-        self._hold(_fault, ending)
+        ending = self._restart_of([member.name])
+        self._register_ending(_fault, ending)
         member.end(why="power lost", is_power_lost=True)
         return ending
 
     def _blackout(self, _fault: Fault, _member: SimNode, rng: random.Random) -> Callable[[], None]:
         is_power_lost = rng.random() < 0.6
-        ending = self._down([member.name for member in self._members])
-        self._hold(_fault, ending)
+        ending = self._restart_of([member.name for member in self._members])
+        self._register_ending(_fault, ending)
         for member in self._members:
             member.end(why="blackout", is_power_lost=is_power_lost)
         return ending
 
-    def _hold(self, fault: Fault, ending: Callable[[], None]) -> None:
+    def _register_ending(self, fault: Fault, ending: Callable[[], None]) -> None:
         """Register the function that ends a fault. Call this before the kill, or the victim restarts at once."""
         self._endings[fault.number] = ending
 
     def _torn(self, fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
         """Crash a node in the middle of a disk write: one of its next writes, or one during a rare activity."""
+        # None stands for whichever writes come next.
         activity = rng.choice([None, None, *DISK_ACTIVITIES])
         is_power_lost = rng.random() < 0.6
         after = rng.randint(0, DISK_ACTIVITIES[activity or "start"])
@@ -223,8 +233,8 @@ class FaultInjector:
                 other.triggers[activity] = partial(other.crash_soon, after, is_power_lost=is_power_lost)
             return None
         member.triggers[activity] = partial(member.crash_soon, after, is_power_lost=is_power_lost)
-        ending = self._down([member.name])
-        self._hold(fault, ending)
+        ending = self._restart_of([member.name])
+        self._register_ending(fault, ending)
         member.end(why="killed, to end again within its next start")
         return ending
 
@@ -241,6 +251,7 @@ class FaultInjector:
         return process.loop.resume
 
     def _stall(self, fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
+        """Make the victim hang at one of its next clock readings, or at one just after its next proposal."""
         if member.process is None:
             return self._miss()
         loop = member.process.loop
@@ -252,11 +263,12 @@ class FaultInjector:
         return None
 
     def _sick(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
+        """Slow down one thing of the victim: its processor, all of its links, or its disk."""
         if member.process is None:
             return self._miss()
-        if (part := rng.random()) < 0.4:
+        if (choice := rng.random()) < 0.4:
             return slow_nodes.starve(self._schedule, member.process.loop, rng)
-        if part < 0.8:
+        if choice < 0.8:
             others = [other.name for other in self._members if other is not member]
             return slow_nodes.slow_links(self._network, member.name, others, rng)
         member.slow_disk((0.15, 0.3))
@@ -286,11 +298,13 @@ class FaultInjector:
         side = [member.name, *rng.sample(others, rng.randint(0, max(0, (len(others) - 1) // 2)))]
         unblock = self._block([way for a in side for b in others if b not in side for way in ((a, b), (b, a))])
         is_recalled = len(side) > 1 and rng.random() < 0.4
-        late = self._block([(name, member.name) for name in side[1:]] if is_recalled or rng.random() < 0.5 else [])
+        release_held_messages = self._block(
+            [(name, member.name) for name in side[1:]] if is_recalled or rng.random() < 0.5 else []
+        )
         if is_recalled:
             self._schedule.after(RECALL_S, self._recall, fault, member)
             self._endings[fault.number] = unblock
-            self._endings[-1 - fault.number] = late
+            self._endings[-1 - fault.number] = release_held_messages
             self._schedule.after(RECALLED_S_MAX, self._end, fault.number)
             self._schedule.after(RECALLED_S_MAX, self._end, -1 - fault.number)
             return None
@@ -305,9 +319,9 @@ class FaultInjector:
             unblock()
             member.slow_disk(SYNC_S)
             if self._is_over:
-                late()
+                release_held_messages()
             else:
-                self._endings[-1 - fault.number] = late
+                self._endings[-1 - fault.number] = release_held_messages
                 self._schedule.after(rng.uniform(0.5, 2.0), self._end, -1 - fault.number)
 
         return end
@@ -328,6 +342,7 @@ class FaultInjector:
         self._schedule.after(RECALL_S, self._recall, fault, member)
 
     def _block(self, ways: list[tuple[str, str]]) -> Callable[[], None]:
+        """Block each direction, given as (sender, receiver). Return a function that unblocks them."""
         for way in ways:
             self._network.block(*way)
 
@@ -353,6 +368,7 @@ class FaultInjector:
         other = rng.choice([other.name for other in self._members if other is not member])
         way = (member.name, other) if rng.random() < 0.5 else (other, member.name)
         network.slow_ways[way] = delays_s
+        # `and None` discards the result of `pop`, because an ending returns nothing.
         return lambda: network.slow_ways.pop(way, None) and None
 
     # ---- disk faults
@@ -378,6 +394,7 @@ class FaultInjector:
     def _full(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None]:
         """Fill the victim's disk. Sometimes kill the leader too, to force an election while that disk is full."""
         disk = member.disk
+        # At this capacity, PLENTY_BYTES less the free bytes is the space in use. The new capacity is close to that.
         disk.capacity_bytes = PLENTY_BYTES
         disk.capacity_bytes = PLENTY_BYTES - disk.free_bytes() + rng.choice([-20_000, 0, 3000, 40_000])
         leader = leader_of(self._members)
@@ -400,19 +417,19 @@ class FaultInjector:
         """Flip a bit on the disk of a stopped or running node. The node must notice if it reads that data."""
         aim = rng.random()
         if aim < 0.25:
-            return self._rot_what_is_given(fault, rng)
+            return self._rot_snapshot_being_fetched(fault, rng)
         if aim < 0.45:
-            return self._rot_what_is_lacked(fault, rng)
+            return self._rot_entry_that_follower_lacks(fault, rng)
         if not self._may_damage(member):
             return self._miss()
         if member.process is not None and rng.random() < (0.8 if member.is_scrubbed else 0.4):
-            return self._rot_alive(member, rng)
+            return self._rot_running_node(member, rng)
         ending = self._end_process(fault, member)
         member.is_damaged = True
         corruption.flip_bit(member, rng)
         return ending
 
-    def _rot_alive(self, member: SimNode, rng: random.Random) -> Callable[[], None]:
+    def _rot_running_node(self, member: SimNode, rng: random.Random) -> Callable[[], None]:
         """Flip a bit on a running node's disk. Either its scrubber or a later restart then has to find the damage."""
         member.is_damaged = member.has_stray_write = True
         corruption.flip_bit(member, rng)
@@ -424,7 +441,7 @@ class FaultInjector:
 
         return end
 
-    def _rot_what_is_given(self, fault: Fault, rng: random.Random) -> Callable[[], None] | None:
+    def _rot_snapshot_being_fetched(self, fault: Fault, rng: random.Random) -> Callable[[], None] | None:
         """Keep a follower down until it needs a snapshot. Corrupt the leader's snapshot when the follower asks."""
         leader = leader_of(self._members)
         followers = [other for other in self._members if other.role == "follower"]
@@ -435,10 +452,10 @@ class FaultInjector:
         disk = leader.disk
         assert asker.process is not None
         assert process is not None
-        had = asker.process.journal.last_index
+        asker_last_index = asker.process.journal.last_index
         leader.is_threatened = is_armed = True
 
-        def relieve() -> None:
+        def disarm() -> None:
             nonlocal is_armed
             if is_armed and leader.disk is disk:
                 leader.is_threatened = False
@@ -446,27 +463,27 @@ class FaultInjector:
 
         def strike() -> None:
             is_due = is_armed and not self._is_over and leader.process is process
-            relieve()
+            disarm()
             if is_due:
                 corruption.flip_bit_of_snapshot(leader, rng, asker)
 
-        def look() -> None:
+        def wait_for_compaction() -> None:
             if fault.number not in self._endings:
-                self._schedule.after(FETCH_S_MAX, relieve)
-            elif leader.process is not process or process.journal.first_index > had + 1:
+                self._schedule.after(FETCH_S_MAX, disarm)
+            elif leader.process is not process or process.journal.first_index > asker_last_index + 1:
                 self._end(fault.number)
-                look()
+                wait_for_compaction()
             else:
-                self._schedule.after(POLL_S, look)
+                self._schedule.after(POLL_S, wait_for_compaction)
 
         asker.triggers[FETCH] = strike
-        self._hold(fault, self._down([asker.name]))
+        self._register_ending(fault, self._restart_of([asker.name]))
         asker.end(why="killed, what it will ask for will rot")
         self._schedule.after(BEHIND_S_MAX, self._end, fault.number)
-        look()
+        wait_for_compaction()
         return None
 
-    def _rot_what_is_lacked(self, fault: Fault, rng: random.Random) -> Callable[[], None] | None:
+    def _rot_entry_that_follower_lacks(self, fault: Fault, rng: random.Random) -> Callable[[], None] | None:
         """Kill a follower. When it returns, corrupt the leader's disk copy of an entry that the follower lacks."""
         leader = leader_of(self._members)
         followers = [other for other in self._members if other.role == "follower"]
@@ -481,7 +498,7 @@ class FaultInjector:
                 leader.is_damaged = leader.has_stray_write = True
             self._on_restart(name)
 
-        self._hold(fault, _Restart([follower.name], restart))
+        self._register_ending(fault, _Restart([follower.name], restart))
         follower.end(why="killed, what it lacks will rot")
         self._schedule.after(rng.uniform(0.05, 0.5), self._end, fault.number)
         return None
@@ -548,8 +565,8 @@ class FaultInjector:
             member = rng.choice(corrupt)
         if member.is_absent or not (member.is_corrupt or self._membership_changer.may_lose(member.name)):
             return self._miss()
-        ending = self._down([member.name])
-        self._hold(fault, ending)
+        ending = self._restart_of([member.name])
+        self._register_ending(fault, ending)
         leader = leader_of(self._members)
         member.wipe()
         if fault.at_s == AT_THE_END_S and leader is not None and leader is not member and rng.random() < 0.3:
@@ -568,8 +585,8 @@ class FaultInjector:
 
     def _upgrade(self, fault: Fault, member: SimNode, _rng: random.Random) -> Callable[[], None]:
         """Restart the victim with the next release, whose command version the other nodes may not know yet."""
-        ending = self._down([member.name])
-        self._hold(fault, ending)
+        ending = self._restart_of([member.name])
+        self._register_ending(fault, ending)
         member.end(why="killed, its release is replaced")
         member.release = NEXT_COMMAND_VERSION
         return ending
@@ -581,8 +598,8 @@ class FaultInjector:
         if leader is None or rng.random() < 0.6:
             return None
         others = [other.name for other in self._members if other is not leader]
-        near = set(rng.sample(others, rng.randint(0, max(0, (len(others) - 1) // 2))))
-        ways = [way for name in others if name not in near for way in ((leader.name, name), (name, leader.name))]
+        leader_side = set(rng.sample(others, rng.randint(0, max(0, (len(others) - 1) // 2))))
+        ways = [way for name in others if name not in leader_side for way in ((leader.name, name), (name, leader.name))]
         return self._block(ways)
 
 

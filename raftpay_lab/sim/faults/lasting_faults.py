@@ -21,8 +21,9 @@ from raftpay_lab.sim.world.cluster import SimCluster
 from raftpay_lab.sim.world.node import SimNode, leader_of
 from raftpay_lab.sim.world.object_store import EVERYONE, StoreCondition
 
-# The seconds that each request takes at a slow target.
+# Each request to a slow backup target takes one of these times.
 LATENCIES_S: Final = (0.1, 0.3, 1.0)
+# The range of the one-way delay on the links of a SLOW minority.
 SLOW_LINK_S: Final = (0.5, 1.5)
 
 
@@ -63,7 +64,8 @@ class LastingFaults:
     withholds_history: bool = False
     # Whether a node of the majority restarts with a damaged file.
     damages_file: bool = False
-    # If set, this comes first: a follower stores quickly but applies slowly, and then the leader leaves in this way.
+    # If set, an extra step precedes the lasting faults: a follower builds up a backlog of entries that it has stored
+    # but not applied, and then the leader leaves in this way.
     exit_beside_backlog: LeaderExit | None = None
 
     @classmethod
@@ -72,7 +74,7 @@ class LastingFaults:
         withholds_history = rng.random() < (0.6 if scenario is not None and scenario.is_lazy else 0.15)
         target = rng.choice(["well", "slow", "slow", "away"]) if scenario is not None else "well"
         return cls(
-            # A node without history is the run's minority, because it may need the others' copies.
+            # A node that lacks history may need the copies of the other nodes, so no minority is struck as well.
             minority=None if withholds_history else rng.choice([None, MinorityFault.DEAD, *MinorityFault]),
             strikes_leader=rng.random() < 0.6,
             target_latency_s=rng.choice(LATENCIES_S) if target == "slow" else 0.0,
@@ -85,7 +87,7 @@ class LastingFaults:
 
 
 class LastingFaultInjector:
-    """Imposes lasting faults on `cluster`, which has the ledger now, and lifts them again."""
+    """Imposes lasting faults on `cluster`, and lifts them again. After a takeover, `cluster` is the successor."""
 
     def __init__(self, seed: int, faults: LastingFaults, cluster: SimCluster) -> None:
         self._rng = random.Random(f"minority {seed}")
@@ -93,6 +95,7 @@ class LastingFaultInjector:
         self._cluster = cluster
         self._world = cluster.world
         self._trace = cluster.world.invariants.trace
+        # The functions that undo the faults of the backup target.
         self._endings: list[Callable[[], object]] = []
         self._conditions = LastingConditions(cluster)
         self.minority: list[SimNode] = []
@@ -102,7 +105,10 @@ class LastingFaultInjector:
         return [member for member in self._cluster.members if member not in self.minority and not member.is_absent]
 
     def try_slow_down_follower(self) -> Callable[[], None] | None:
-        """Make a follower apply slowly, unless the random faults have left a member unfit. Return the cure."""
+        """Make a voting follower apply slowly, and return a function that ends this.
+
+        Return None instead if a member is damaged, is down or lacks history, or if fewer than two followers vote.
+        """
         present = self._cluster.present()
         if not all(member.is_sound and member.role != "down" and not member.lacks_history for member in present):
             return None
@@ -136,6 +142,7 @@ class LastingFaultInjector:
             self._damage_file()
 
     def impose_on_target(self) -> None:
+        """Make the backup target unreachable, or else make it slow and change the leader."""
         route = self._world.site.route
         self._trace.note("for good", f"target {self._faults.target_latency_s} s, away={self._faults.is_target_away}")
         if self._faults.is_target_away:
@@ -163,7 +170,7 @@ class LastingFaultInjector:
             candidates.sort(key=lambda member: member is not leader)
         chosen: list[SimNode] = []
         for member in candidates:
-            if self._cluster.membership_changer.may_do_without({one.name for one in (*chosen, member)}):
+            if self._cluster.membership_changer.may_do_without({node.name for node in (*chosen, member)}):
                 chosen.append(member)
         return chosen
 
@@ -194,11 +201,11 @@ class LastingFaultInjector:
                 conditions.hang_disk(member)
 
     def _withhold_history(self) -> None:
-        """Let no segment arrive any more. If no node lacks one, replace a disk."""
+        """Stop all fetching of sealed history. If no node lacks any, wipe a disk so that one does, if that is safe."""
         self._world.history_supply.is_stopped = True
         present = self._cluster.present()
         member = self._rng.choice(present)
-        if not any(one.lacks_history for one in present) and self._cluster.membership_changer.may_lose(member.name):
+        if not any(node.lacks_history for node in present) and self._cluster.membership_changer.may_lose(member.name):
             was_down = member.process is None
             member.wipe()
             if was_down:

@@ -2,6 +2,9 @@
 
 Raft guarantees safety and progress only while a majority of the voters keep their disks. That must be true of every
 membership that some node uses or could come to use. Faults stay within this limit, or a failure would reveal no bug.
+
+The `membership` fault calls `change`. Other faults ask `may_lose`, `may_do_without` or `is_settled` before they strike.
+A node is *sound* if no fault has damaged its disk or memory, or is about to.
 """
 
 import random
@@ -51,33 +54,44 @@ class MembershipChanger:
         return self._keeps_majority({name}, lambda members: len(voters(members)))
 
     def may_do_without(self, names: set[str]) -> bool:
-        """Return whether the other nodes are a majority for ever, however many learners get their votes meanwhile."""
-        return self._keeps_majority(names, lambda members: sum(_may_vote(member) for member in members.values()))
+        """Return whether the nodes other than `names` remain a majority, even if all learners become voters."""
+        return self._keeps_majority(
+            names, lambda members: sum(_may_come_to_vote(member) for member in members.values())
+        )
 
     def _keeps_majority(self, names: set[str], size_of: Callable[[Members], int]) -> bool:
-        self.remounted -= {member.name for member in self._members if _is_led(member)}
+        """Return whether the sound voters other than `names` are a majority in every membership that is possible.
+
+        `size_of` returns the number of which they must be more than half.
+        """
+        self.remounted -= {member.name for member in self._members if _knows_a_leader(member)}
         unsound = {member.name for member in self._members if not member.is_sound or member.lacks_history}
         unsound |= self.remounted | names
-        known = {member.name: self._possible(member) for member in self._members if member.name not in unsound}
-        if not any(known.values()):
+        memberships_by_node = {
+            member.name: self._possible_memberships(member) for member in self._members if member.name not in unsound
+        }
+        if not any(memberships_by_node.values()):
             return False
-        possible = [members for configurations in known.values() for members in configurations]
+        possible = [members for configurations in memberships_by_node.values() for members in configurations]
         # Include uncommitted changes: their entry may still reach other nodes, even if its author's disk is lost.
         possible += self.invariants.uncommitted_changes()
         possible += [later for members in possible for later in _after_replacements(members)]
         # Lose no disk while a member has yet to learn any membership, because it will soon count towards majorities.
-        is_joining = any(not known.get(other, [{}]) for members in possible for other in members)
+        # The default `[{}]` is not empty, so an unsound node never counts as such a member.
+        is_joining = any(not memberships_by_node.get(other, [{}]) for members in possible for other in members)
         return not is_joining and all(
             len(self.invariants.sound_voters(members, unsound)) > size_of(members) // 2 for members in possible
         )
 
     def is_settled(self, name: str) -> bool:
-        """Return whether every node sees this node as a voter. Only then may a fault damage it, because a damaged
-        learner could become a voter before the damage is noticed."""
-        configurations = [members for member in self._members for members in self._possible(member)]
+        """Return whether every node sees this node as a voter, so that a fault may damage it.
+
+        A damaged learner could become a voter before the damage is noticed.
+        """
+        configurations = [members for member in self._members for members in self._possible_memberships(member)]
         return all(name in members and members[name].is_voter for members in configurations)
 
-    def _possible(self, member: SimNode) -> list[Members]:
+    def _possible_memberships(self, member: SimNode) -> list[Members]:
         """Return the memberships that a node uses now, or could revert to if its log is truncated."""
         process = member.process
         if process is not None and process.is_open:
@@ -104,18 +118,22 @@ class MembershipChanger:
             if member.name not in present and member.release == NEXT_COMMAND_VERSION and member.is_sound
         ]
         staying = {*voters(present)} & {*intended_voters(present)}
-        leavers = [name for name in present if self.may_lose(name)] if len(staying) > self._voters_min else []
-        if leavers and (not absent or rng.random() < 0.6):
-            name = rng.choice(leavers)
+        removable = [name for name in present if self.may_lose(name)] if len(staying) > self._voters_min else []
+        if removable and (not absent or rng.random() < 0.6):
+            name = rng.choice(removable)
             process.loop.deliver(lambda: process.loop.create_task(self._remove(process, name, rng.uniform(*RETIRES_S))))
         elif absent:
             node = rng.choice(absent)
             layout = leader.world.layout
             node.is_absent = False
             node.start()
-            old = rng.choice(list(present)) if layout.spares and rng.random() < 0.7 else ""
+            # In a run with a spare, the new node often takes the place of a member. "" means that it replaces none.
+            replaced_name = rng.choice(list(present)) if layout.spares and rng.random() < 0.7 else ""
             new = new_member(
-                f"{node.name}:1", client_address(node.name), zone=layout.zones.get(node.name, ""), replaces=old
+                f"{node.name}:1",
+                client_address(node.name),
+                zone=layout.zones.get(node.name, ""),
+                replaces=replaced_name,
             )
             self._adding.append((node.name, leader, process))
             process.loop.deliver(lambda: process.loop.create_task(self._add(node.name, new, leader, process)))
@@ -140,7 +158,9 @@ class MembershipChanger:
     def _retire(self, name: str) -> None:
         """Shut down and wipe a removed node as its operator would, unless the node has been added again meanwhile."""
         leader = leader_of(self._members)
-        is_asked_for = any(name == wanted and asked.process is process for wanted, asked, process in self._adding)
+        is_asked_for = any(
+            name == added_name and asked_leader.process is process for added_name, asked_leader, process in self._adding
+        )
         if leader is None or leader.process is None or is_asked_for:
             self._schedule.after(1.0, self._retire, name)
         elif name not in leader.process.raft.members and leader.process.raft.is_ready:
@@ -159,12 +179,18 @@ def _after_replacements(members: Members) -> list[Members]:
         if members[new].is_spare and members[new].incarnation
     ]
     begun = [members, *(with_replacement_begun(members, old=old, new=new) for old, new in pairs)]
-    return begun[1:] + [without_vote(one, name) for one in begun for name in voters(one) if one[name].is_spare]
+    # A replacement first gives the spare a vote and marks the old voter as a spare, and then takes the old vote away.
+    return begun[1:] + [
+        without_vote(membership, name)
+        for membership in begun
+        for name in voters(membership)
+        if membership[name].is_spare
+    ]
 
 
-def _is_led(member: SimNode) -> bool:
+def _knows_a_leader(member: SimNode) -> bool:
     return member.process is not None and member.process.is_open and member.process.raft.leader is not None
 
 
-def _may_vote(member: Member) -> bool:
+def _may_come_to_vote(member: Member) -> bool:
     return member.is_voter or not member.is_spare or bool(member.replaces)

@@ -1,8 +1,10 @@
-"""Makes nodes that lack history common in simulated runs, and counts what happens to them.
+"""Makes nodes that lack sealed history common in simulated runs, and counts what happens to them.
 
-A run that seals history gets extra wipes (fault_plan.py). The wiped node fetches its segments slowly, so that it votes,
-applies old ids and reversals, and meets other faults while some are missing. Half of the time it is also made to lead.
-The usual audit then compares every answer with that of a ledger that has all rows in memory (linearizability.py).
+A node that is refilled from a snapshot fetches the segments of history afterwards, in the background. A run that seals
+history gets extra wipes (fault_plan.py), and `WatchedFetcher` slows that fetching down. So the node votes, applies
+transfers that need old rows, and meets other faults while segments are still missing. Half of the time it is also made
+the leader. The audit in linearizability.py then compares every answer with that of a ledger that has all rows in
+memory.
 """
 
 import random
@@ -27,10 +29,11 @@ _URGENT_DELAY_S: Final = (0.0, 0.6)
 class HistorySupply:
     """Says whether the nodes of a run get the segments that they lack."""
 
-    # If true, a node gets only those that a request or an entry waits for.
+    # If true, a node gets only the segments that a request or a log entry waits for.
     is_on_demand: bool = False
+    # If true, no node gets any segment.
     is_stopped: bool = False
-    # Like any fault, the delay of each segment ends while the cluster has to recover in time.
+    # Whether each segment is delayed. The simulation turns this off while the cluster must recover by a deadline.
     is_slow: bool = True
 
     def resume(self) -> None:
@@ -66,6 +69,7 @@ class WatchedFetcher(HistoryFetcher):
             raft.keep_leading_without_history()
 
     def wait(self, wait: HistoryWait, then: Callable[[], None]) -> None:
+        """Count that a log entry or a request has to wait for a segment."""
         counts = self._invariants.counts
         if wait is self.applying_waits:
             counts.entries_awaiting_history += 1

@@ -1,5 +1,7 @@
 """Slows down simulated nodes without stopping them, and checks that leadership does not flap as a result.
 
+injector.py uses these functions for the faults `sick` and `pause`, and the lasting faults use some of them too.
+
 A slow leader may step aside, that is, hand over its leadership. It must first wait APART_S after the last time that it,
 or any other leader that it knows of, stepped aside.
 """
@@ -17,8 +19,9 @@ from raftpay_lab.sim.world.runtime import NodeLoop, SimScheduler
 KIND: Final = "sick"
 # A slow leader hands over its leadership after this time. The product's default is too long for a simulated run.
 STEP_ASIDE_S: Final = 2.0
-# Followers desert a stalled leader this many seconds later than a slow leader hands over, as in the product's defaults.
+# Followers give up on a leader that commits nothing after STEP_ASIDE_S plus this time, as in the product's defaults.
 STALL_MORE_S: Final = 2
+# A `sick` fault lasts for a time in this range.
 LASTS_S: Final = (3.0, 9.0)
 QUOTA_PERIOD_S: Final = 0.1
 WORK_STEP_S: Final = 0.02
@@ -29,6 +32,7 @@ APART_S: Final = 4.5
 
 
 def starve(schedule: SimScheduler, loop: NodeLoop, rng: random.Random) -> Callable[[], None]:
+    """Take 50 to 90% of the processor time away from a process. Return a function that gives it back."""
     return throttle(schedule, loop, stalled_share=rng.uniform(0.5, 0.9))
 
 
@@ -59,12 +63,13 @@ def work(loop: NodeLoop, keep_alive: Callable[[], None], lasts_s: float) -> None
 
 
 def apply_slowly(loop: NodeLoop, raft: RaftNode) -> Callable[[], None]:
-    """Make a node pause before each entry, as for slow sealing. Return a function that ends that."""
+    """Make a node wait SLOW_ENTRY_S before it applies each entry. Return a function that ends the waiting."""
     applier = raft._engine.applier
     prepare = applier.prepare
     paused_index = 0
 
     def pause_first(index: int, payload: bytes) -> bool:
+        """Return whether the entry may be applied now. The first call for each entry starts a pause instead."""
         nonlocal paused_index
         if index == paused_index:
             return prepare(index, payload)
@@ -102,6 +107,7 @@ class StepAsideChecker:
         self._known_s: dict[str, float] = {}
 
     def received(self, peer: str, ping: Ping) -> None:
+        """Learn from a peer's ping when that peer last stepped aside. The ping says how long ago that was."""
         if ping.health.aside_s is not None:
             # Estimate when the peer last handed over leadership. A delayed ping makes that estimate too late, so keep
             # the earliest estimate for the same handover.
@@ -110,6 +116,7 @@ class StepAsideChecker:
             self._known_s[peer] = at_s if at_s > known_s + APART_S else min(at_s, known_s)
 
     def stepping_aside(self) -> None:
+        """Check and record that this node steps aside now."""
         latest_s, name = max(((at_s, name) for name, at_s in self._known_s.items()), default=(float("-inf"), ""))
         now_s = self._trace.now_s()
         self._trace.note("steps aside", self._name)

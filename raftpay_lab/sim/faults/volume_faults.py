@@ -1,4 +1,10 @@
-"""Simulates operator mistakes with data directories: a volume that is not mounted, or one restored from an old copy."""
+"""Simulates operator mistakes with data directories: a volume that is not mounted, or one restored from an old copy.
+
+injector.py calls `volume` and `copy` for the faults of those names, and `put_back` when all other faults have ended.
+
+A data directory has a random id, its *incarnation*. A node on an old copy has forgotten entries that it acknowledged,
+so a peer must tell it, and the node must then take a new incarnation. That is checked here.
+"""
 
 import copy
 import random
@@ -38,7 +44,9 @@ class Volume:
     """A disk that was taken out of its node or copied, with its last log index and its incarnation (random id)."""
 
     disk: SimDisk
+    # What the invariant checks had recorded about this disk. The records are put back together with the disk.
     notes: list[Any]  # Any: one value from each dict of `RaftInvariants.of_disks`
+    # These two are set only for a copy.
     last_index: int = 0
     incarnation: int = 0
 
@@ -53,7 +61,9 @@ class VolumeFaults:
         self._members = members
         self._membership_changer = membership_changer
         self._invariants = membership_changer.invariants
+        # True while the volumes of all nodes are unmounted.
         self._are_all_out = False
+        # The copies that `copy` has made, each with its node and its fault's random generator.
         self._copies: list[tuple[SimNode, Volume, random.Random]] = []
         # True while an old copy of a disk has yet to be swapped in, or its node has yet to notice that it is old.
         self.is_busy = False
@@ -79,6 +89,7 @@ class VolumeFaults:
         return mount
 
     def _all_volumes(self) -> Callable[[], None] | None:
+        """Restart all nodes on empty disks, and return a function that remounts their own. Return None if unsafe."""
         present = [member for member in self._members if not member.is_absent]
         if self._are_all_out or not all(self._is_sound(member) for member in present):
             return None
@@ -113,6 +124,7 @@ class VolumeFaults:
             return False
         incarnation = process.hard_state.incarnation
         member.end(why="stopped for a backup")
+        # The disk's callbacks refer to the node. The second argument keeps `deepcopy` from copying the node too.
         disk = copy.deepcopy(member.disk, {id(member): member})
         # Give the copy free space. If the disk is full now, the end of that fault frees only the original.
         disk.capacity_bytes = PLENTY_BYTES
@@ -127,15 +139,16 @@ class VolumeFaults:
             self._try_put_back(self._schedule.now_s + PUT_BACK_S)
 
     def _try_put_back(self, end_s: float) -> None:
+        """Swap in the first copy that is safe and that a peer can recognise as old. Poll for one until `end_s`."""
         for member, volume, rng in self._copies:
-            knowing = next((other for other in self._members if self._knows(other, member, volume)), None)
-            if knowing is not None and self._is_sound(member) and self._membership_changer.may_lose(member.name):
-                # Cancel any pending stall or crash of `knowing`, which must tell the node that its disk is old.
-                assert knowing.process is not None
-                knowing.process.loop.stalls = None
-                knowing.disk.interrupt(0, None)
+            witness = next((other for other in self._members if self._knows(other, member, volume)), None)
+            if witness is not None and self._is_sound(member) and self._membership_changer.may_lose(member.name):
+                # Cancel any pending stall or crash of `witness`, which must tell the node that its disk is old.
+                assert witness.process is not None
+                witness.process.loop.stalls = None
+                witness.disk.interrupt(0, None)
                 self._put_in(member, volume)
-                self._look(member, knowing, self._schedule.now_s + NOTICED_S, is_killed=rng.random() < 0.5)
+                self._look(member, witness, self._schedule.now_s + NOTICED_S, is_killed=rng.random() < 0.5)
                 return
         self.is_busy = self._schedule.now_s < end_s
         if self.is_busy:
@@ -192,6 +205,7 @@ class VolumeFaults:
         return [notes.get(member.name) for notes in self._invariants.of_disks()]
 
     def _take_out(self, member: SimNode) -> Volume:
+        """Replace the disk of a node with an empty one, and return the original."""
         member.end(why="killed, its volume is not mounted")
         volume = Volume(member.disk, self._notes_of(member))
         member.wipe()

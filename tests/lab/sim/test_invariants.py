@@ -81,11 +81,11 @@ def test_a_leader_may_lack_only_what_was_committed_after_its_term(simulator) -> 
         term, index = leader.process.raft.term, invariants.commit_max
 
         invariants.committed[index] = CommittedEntry(term - 1, b"", commit_term=term + 1)
-        invariants._elected(leader.process, term)
+        invariants._check_new_leader(leader.process, term)
 
         invariants.committed[index] = CommittedEntry(term - 1, b"", commit_term=term - 1)
         with pytest.raises(ViolationError, match="leader completeness"):
-            invariants._elected(leader.process, term)
+            invariants._check_new_leader(leader.process, term)
 
 
 def test_a_node_may_truncate_only_what_was_committed_after_its_term(simulator) -> None:
