@@ -30,6 +30,7 @@ from raftpay_lab.sim.world.cluster import SimCluster
 from raftpay_lab.sim.world.node import leader_of
 from raftpay_lab.sim.world.object_store import EVERYONE, StoreCondition, StoreRoute
 
+# A quiet period lasts longer than the silence after which the standby would promote itself.
 QUIET_PERIOD_S: Final = SILENCE_S_MIN + 6.0
 # Once a full backup store has space again, the standby must wait at least this long before it promotes itself. This is
 # less than the usual wait, because a standby does not notice that the store was full early in the primary's silence.
@@ -58,13 +59,17 @@ class ArmedStandby:
         self._standby = standby
         self._schedule = first.world.schedule
         self._trace = first.world.invariants.trace
+        # The standby's arming state in the backup store, read through a route that never fails.
         self.record = ArmingRecord(
             StoreRoute(self._schedule, self._rng, backup.route.buckets).open_store(TARGET), CLUSTER
         )
+        # Whether the operator must promote the standby, because it is not armed or has been blocked for too long.
         self.needs_operator = not backup.scenario.is_armed
+        # The simulated time at which the standby decided to promote itself, or infinity before that.
         self.decided_s = math.inf
-        self._quiet_s = 0.0
-        self._held_s = 0.0
+        # The time of the arming, or of the end of the quiet period. Rule 1 is measured from there.
+        self._silence_counts_from_s = 0.0
+        self._blocked_for_s = 0.0
 
     @property
     def is_over(self) -> bool:
@@ -73,8 +78,8 @@ class ArmedStandby:
 
     async def arm(self, client: AsyncClient, strike: Callable[[], None], on_decided: Callable[[], None]) -> None:
         """Arm the standby and schedule the disaster `strike`. Call `on_decided` once the standby decides to act."""
-        self._quiet_s = self._schedule.now_s
-        while self._schedule.now_s < self._quiet_s + WAIT_TIMEOUT_S:
+        self._silence_counts_from_s = self._schedule.now_s
+        while self._schedule.now_s < self._silence_counts_from_s + WAIT_TIMEOUT_S:
             with suppress(NotCommitted, OutcomeUnknown, Rejected):
                 await client.arm_standby(SILENCE_S_MIN, admits=self._rng.random() < 0.5, deadline_s=1.0)
                 break
@@ -82,13 +87,14 @@ class ArmedStandby:
         self._schedule.after(0.0, self._begin, strike, on_decided)
 
     def _begin(self, strike: Callable[[], None], on_decided: Callable[[], None]) -> None:
+        """Start the quiet period, if the run has one, and schedule the disaster `strike` for afterwards."""
         quiet_period = self._backup.scenario.quiet_period
         route = self._backup.route
-        struck_s = 0.0
+        strike_delay_s = 0.0
         if quiet_period is not None and (cluster := self._standby()) is not None:
             self._trace.note("a lull", quiet_period.value)
-            self._quiet_s = self._schedule.now_s + QUIET_PERIOD_S
-            struck_s = QUIET_PERIOD_S + self._rng.uniform(0.5, 4.0)
+            self._silence_counts_from_s = self._schedule.now_s + QUIET_PERIOD_S
+            strike_delay_s = QUIET_PERIOD_S + self._rng.uniform(0.5, 4.0)
             routes = route, cluster.world.site.route
             self._set_store_health(is_sound=True)
             if quiet_period is QuietPeriod.PAUSE:
@@ -97,39 +103,45 @@ class ArmedStandby:
                 )
                 self._first.switch_off()
             else:
-                for one in routes:
-                    one.cuts[EVERYONE] = (
+                for cut_route in routes:
+                    cut_route.cuts[EVERYONE] = (
                         StoreCondition.FULL if quiet_period is QuietPeriod.FULL else self._backup.scenario.cut
                     )
-            self._schedule.after(QUIET_PERIOD_S, self._bring_back, *routes)
-        self._schedule.after(struck_s, strike)
-        self._schedule.after(struck_s + self._rng.uniform(*STORM_S), lambda: self._set_store_health(is_sound=True))
-        self._schedule.after(struck_s, self._look, on_decided)
+            self._schedule.after(QUIET_PERIOD_S, self._restore_primary_and_store, *routes)
+        self._schedule.after(strike_delay_s, strike)
+        self._schedule.after(
+            strike_delay_s + self._rng.uniform(*STORM_S), lambda: self._set_store_health(is_sound=True)
+        )
+        self._schedule.after(strike_delay_s, self._poll, on_decided)
 
-    def _bring_back(self, *routes: StoreRoute) -> None:
+    def _restore_primary_and_store(self, *routes: StoreRoute) -> None:
         self._first.switch_on()
         for route in routes:
             route.cuts.pop(EVERYONE, None)
 
     def _set_store_health(self, *, is_sound: bool) -> None:
+        """Turn the random failures of the standby's route to the store off (`is_sound`) or on."""
         if (cluster := self._standby()) is not None:
             cluster.world.site.route.is_sound = is_sound or not self._backup.scenario.healthy_weight
 
-    def _look(self, on_decided: Callable[[], None]) -> None:
+    def _poll(self, on_decided: Callable[[], None]) -> None:
+        """Check rule 1 when the standby's decision appears in its record, and track how long it has been blocked."""
         now_s = self._schedule.now_s
         if self.decided_s == math.inf and (evidence := self.record.read()[1].evidence):
             self._trace.note("the standby has decided", evidence)
             self.decided_s = now_s
             needed_s = AFTER_FULL_S if self._backup.scenario.quiet_period is QuietPeriod.FULL else SILENCE_S_MIN
-            if (silent_s := now_s - self._quiet_s) < needed_s * (1 - CLOCK_RATE_ERROR_MAX):
+            if (silent_s := now_s - self._silence_counts_from_s) < needed_s * (1 - CLOCK_RATE_ERROR_MAX):
                 self._trace.violated("no needless promotion", f"{silent_s:.1f} s after a lull or arming: {evidence}")
             on_decided()
             if self._rng.random() < FALSE_ALARMS:
-                self._schedule.after(self._rng.uniform(0.0, AFTER_DECISION_S), self._bring_back, self._backup.route)
-        self._held_s = self._held_s + POLL_S if self._is_held_back() else 0.0
-        self.needs_operator = self._held_s > WAIT_TIMEOUT_S
+                self._schedule.after(
+                    self._rng.uniform(0.0, AFTER_DECISION_S), self._restore_primary_and_store, self._backup.route
+                )
+        self._blocked_for_s = self._blocked_for_s + POLL_S if self._is_held_back() else 0.0
+        self.needs_operator = self._blocked_for_s > WAIT_TIMEOUT_S
         if not self.needs_operator:
-            self._schedule.after(POLL_S, self._look, on_decided)
+            self._schedule.after(POLL_S, self._poll, on_decided)
 
     def _is_held_back(self) -> bool:
         """Return whether the standby reports an obstacle to its promotion, other than the primary's unexpired lease."""

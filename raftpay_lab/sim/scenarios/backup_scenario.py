@@ -1,5 +1,7 @@
 """Simulates a run's backup: draws the scenario of what happens to it, and checks what can be restored from it.
 
+The *store* is the simulated backup target, and a *route* is one cluster's unreliable connection to it.
+
 The store's objects are copied at a random moment, as if all nodes had been lost then. A run without a failover ends by
 restoring the ledger from that copy. These rules must hold:
 1. The restored ledger has every entry that a node reported as backed up, or applied while the backup was synchronous.
@@ -52,6 +54,7 @@ LEASE_S: Final = 6.0
 # lease use HEALTHIER_WEIGHT, because they stall unless each step of the failover and each lease renewal succeeds.
 HEALTHY_WEIGHT: Final = 6
 HEALTHIER_WEIGHT: Final = 24
+# The value of `BackupScenario.outage` that cuts off only the node which ships the log.
 SHIPPER: Final = "the node that ships"
 # These are the name prefixes of each kind of object in the backup store.
 BLOCKS = "log-"
@@ -60,7 +63,9 @@ SNAPSHOTS = "snapshots-"
 HISTORY = "history/"
 LEASES = "end-"
 TABLES: Final = "tables-"
+# The store never loses objects with these names. `SimBackup.lose` says why.
 _NEVER_LOST: Final = re.compile(r"/heir$|/synchronous-|\.tail/|/\.end$")
+# The ways in which the store may answer a node that is cut off from it.
 _CUTS: Final = (
     StoreCondition.AWAY,
     StoreCondition.GATEWAY,
@@ -120,6 +125,7 @@ class BackupScenario:
     outage: str = ""
     # Whether nodes are restarted while `outage` cuts everyone off from the store.
     restarts: bool = False
+    # The kind of test restore that runs beside production, if any.
     trial: TrialKind | None = None
     # If true, the primary is stopped before a promotion or restore, and returns later. If false, it keeps running but
     # cannot reach the backup store. That is safe only with a lease, whose expiry stops the primary's writes.
@@ -139,7 +145,8 @@ class BackupScenario:
     is_by_host: bool = False
     # Whether the successor is restored without its history, and fetches that from the store while it runs.
     is_lazy: bool = False
-    # For this long after its claim, the successor's listings of the log's tail have an error inside a 200.
+    # For this long after the successor has recorded its takeover, its listings of the newest log blocks come back
+    # empty, as after an error inside a 200 reply.
     tail_unlisted_s: float = 0.0
 
     @property
@@ -148,6 +155,7 @@ class BackupScenario:
 
     @property
     def accepts_loss(self) -> bool:
+        """Return whether the primary is lost in a disaster, rather than kept or replaced by a planned switchover."""
         return self.ending in (ScenarioEnding.PROMOTION, ScenarioEnding.RESTORE)
 
 
@@ -265,11 +273,13 @@ class SimBackup:
         self.has_lost = False
         # The store's objects as copied for the final restore, and the log index that this restore must reach. The index
         # is None if the store had lost objects by then.
-        self._left: tuple[dict[str, bytes], int | None] | None = None
+        self._final_copy: tuple[dict[str, bytes], int | None] | None = None
+        # The objects that the store has lost, for `undelete`.
         self._deleted: dict[str, bytes] = {}
-        self._lost_s = math.inf
+        # The simulated time of the copy for the final restore, or infinity before it.
+        self._copied_s = math.inf
         if self.is_used:
-            schedule.at(self._rng.uniform(*LOST_S), self._lose_all)
+            schedule.at(self._rng.uniform(*LOST_S), self._copy_for_final_restore)
 
     def site(self) -> BackupSite:
         """Return the backup configuration of the run's first cluster."""
@@ -317,10 +327,11 @@ class SimBackup:
     def _shipped(self, index: int) -> None:
         self.shipped_index = max(self.shipped_index, index)
 
-    def _lose_all(self) -> None:
-        self._lost_s = min(self._lost_s, self._schedule.now_s)
+    def _copy_for_final_restore(self) -> None:
+        """Copy the store's objects, as if all nodes were lost now. Only the first call has an effect."""
+        self._copied_s = min(self._copied_s, self._schedule.now_s)
         promised = max(self.shipped_index, self._invariants.synchronous.promised_max)
-        self._left = self._left or (dict(self.objects), None if self.has_lost else promised)
+        self._final_copy = self._final_copy or (dict(self.objects), None if self.has_lost else promised)
 
     @contextmanager
     def restored(self) -> Iterator[Ledger | None]:
@@ -332,14 +343,14 @@ class SimBackup:
         if not self.is_used or self.scenario.ending is not ScenarioEnding.KEPT:
             yield None
             return
-        self._lose_all()
-        assert self._left is not None
-        objects, promised = self._left
+        self._copy_for_final_restore()
+        assert self._final_copy is not None
+        objects, promised = self._final_copy
         with self.rebuilt(objects) as state:
             if promised and (isinstance(state, str) or state.index < promised):
-                found = state if isinstance(state, str) else f"the backup reaches to {state.index}"
+                result = state if isinstance(state, str) else f"the backup reaches to {state.index}"
                 raise self._invariants.trace.violated(
-                    "what was backed up can be restored", f"entry {promised} was reported as backed up, but {found}"
+                    "what was backed up can be restored", f"entry {promised} was reported as backed up, but {result}"
                 )
             yield None if isinstance(state, str) else state.replica.ledger
 
@@ -349,7 +360,8 @@ class SimBackup:
     ) -> Iterator[RebuiltLedger | str]:
         """Yield the newest ledger that these backup objects give, or the error message if `raftpay restore` would fail.
 
-        With `accepts_gap`, a gap in the backed-up log is no error: the restore stops at the gap.
+        With `accepts_gap`, a gap in the backed-up log is no error: the restore stops at the gap. With
+        `is_lazy`, the sealed history stays in the backup.
         """
         backups = BackupRepository(
             StoreRoute(self._schedule, random.Random(0), defaultdict(dict, {TARGET: objects})).open_store(TARGET)
@@ -380,10 +392,11 @@ class SimBackup:
             except (Rejected, CorruptionError) as error:
                 state = str(error)
             else:
-                self._note(state)
+                self._check_and_record_restore(state)
             yield state
 
-    def _note(self, state: RebuiltLedger) -> None:
+    def _check_and_record_restore(self, state: RebuiltLedger) -> None:
+        """Check that a restore has only committed entries, and record its digest for the final audit."""
         if state.index > self._invariants.commit_max:
             raise self._invariants.trace.violated(
                 "only what was committed is backed up",
@@ -394,9 +407,11 @@ class SimBackup:
     def check_lease(self, history: RequestHistory, time: int) -> None:
         """Check that all writes lost by a restore to the ledger time `time` were acknowledged within one lease."""
         lease_s = self.scenario.lease_s
-        end_s = self._lost_s if self.scenario.ending is ScenarioEnding.KEPT else math.inf
-        answered = [one for one in history.attempts if one.outcome == ANSWERED and one.answered_s <= end_s]
-        lost_s = [one.answered_s for one in answered if one.time > time]
+        end_s = self._copied_s if self.scenario.ending is ScenarioEnding.KEPT else math.inf
+        answered = [
+            attempt for attempt in history.attempts if attempt.outcome == ANSWERED and attempt.answered_s <= end_s
+        ]
+        lost_s = [attempt.answered_s for attempt in answered if attempt.time > time]
         if lease_s is None or self.has_lost or not lost_s:
             return
         if (span_s := max(lost_s) - min(lost_s)) > lease_s * (1 + CLOCK_RATE_ERROR_MAX):
@@ -411,10 +426,15 @@ class SimBackup:
         query = TransferQuery(limit=QUERY_LIMIT_MAX)
         # Skip the transfers that the ledger itself made to reserve the rest of a hold. Reconcile does not list them,
         # because replaying the client's request makes them again.
-        ids = [one.id for records in pages(whole.query_transfers, query) for one in records if not one.is_successor]
+        ids = [
+            transfer.id
+            for records in pages(whole.query_transfers, query)
+            for transfer in records
+            if not transfer.is_successor
+        ]
         kept = {record.id for records in pages(restored.query_transfers, query) for record in records}
-        found = compare_transfers(whole, restored, certain_until=whole.time, now_ns=whole.time)
-        reported = [finding.record.id for finding in found if finding.now is None]
+        findings = compare_transfers(whole, restored, certain_until=whole.time, now_ns=whole.time)
+        reported = [finding.record.id for finding in findings if finding.now is None]
         lacking = [id_ for id_ in ids if id_ not in kept]
         if reported != lacking:
             raise self._invariants.trace.violated(

@@ -24,6 +24,7 @@ from raftpay_lab.sim.world.sockets import ConnectedLoop, Sockets
 
 # Each call gets one of these deadlines, which range from shorter than an election to longer than most faults.
 DEADLINES_S: Final = (0.5, 2.0, 4.0)
+# If a node sends nothing for this long while a reply is due, the client tries another node.
 SILENCE_S_MAX: Final = 1.5
 # A payer waits for a random time in this range before it retries after an error.
 RETRY_AFTER_S: Final = (0.01, 0.5)
@@ -65,7 +66,10 @@ class OperationSource(Protocol):
 
 
 class ClientProcess:
-    """A simulated application process with one client, which several payers share."""
+    """A simulated application process with one client, which several payers share. Callers call it a *program*.
+
+    `address` is the process's own address, and `nodes` has the client addresses of the nodes.
+    """
 
     def __init__(
         self,
@@ -85,19 +89,20 @@ class ClientProcess:
         self.nodes = nodes
         self._address = address
         self._sockets = sockets
-        self._transfers = TRANSFER_EVENTS
+        # Says how the client sends lists of transfers. It is kept here so that `split_lists` outlasts a restart.
+        self._transfer_kind = TRANSFER_EVENTS
         self._start()
 
     def split_lists(self, part_events: int) -> None:
         """Make the client send each list of transfers in parts of `part_events`, so that even short lists are split."""
-        self.client.transfer_creation.kind = self._transfers = replace(TRANSFER_EVENTS, part_events=part_events)
+        self.client.transfer_creation.kind = self._transfer_kind = replace(TRANSFER_EVENTS, part_events=part_events)
 
     def _start(self) -> None:
         self.loop = ConnectedLoop(self._sockets, self._address, rate=1.0, offset_s=0.0)  # type: ignore[abstract]  # nothing calls the rest of a loop
         self.client = AsyncClient(self.nodes, silence_s_max=self._silence_s_max)
         # A seeded router makes the client choose the same nodes in every run of a seed.
         self.client._router = Router(self.nodes, self.rng)
-        self.client.transfer_creation.kind = self._transfers
+        self.client.transfer_creation.kind = self._transfer_kind
         # Payers that wait for the same moment share a future, so that their requests are batched together.
         self._moments: dict[float, asyncio.Future[None]] = {}
 
@@ -115,10 +120,10 @@ class ClientProcess:
         moment = self._moments.get(at_s)
         if moment is None:
             moment = self._moments[at_s] = self.loop.create_future()
-            self.loop.call_at(at_s, self._come, at_s)
+            self.loop.call_at(at_s, self._complete_moment, at_s)
         return moment
 
-    def _come(self, at_s: float) -> None:
+    def _complete_moment(self, at_s: float) -> None:
         self._moments.pop(at_s).set_result(None)
 
     def begin(self, job: Callable[[], Awaitable[None]]) -> None:
@@ -151,7 +156,10 @@ class Payer:
             await self.program.moment(self._work.next_beat_s())
 
     async def run_to_completion(self, operation: ClientOperation, *, sent_before: bool = False) -> None:
-        """Retry an operation until it takes effect, or is known to have failed."""
+        """Retry an operation until it takes effect, or is known to have failed.
+
+        `sent_before` tells the client that an earlier process may already have sent the operation.
+        """
         self._operation = operation
         is_made = None
         while is_made is None:
@@ -168,10 +176,10 @@ class Payer:
         transfers = operation.transfers
         deadline_s = program.rng.choice(DEADLINES_S)
         try:
-            if (whole := operation.transaction) is not None:
-                transfers = legs_of(whole)
-                outcome = await client.create_transaction(whole, deadline_s=deadline_s, sent_before=sent_before)
-                program.client_history.by_outcome(whole, outcome)
+            if (transaction := operation.transaction) is not None:
+                transfers = legs_of(transaction)
+                outcome = await client.create_transaction(transaction, deadline_s=deadline_s, sent_before=sent_before)
+                program.client_history.by_outcome(transaction, outcome)
                 return outcome.is_ok
             if operation.ask is not None:
                 await operation.ask(client)
@@ -181,10 +189,12 @@ class Payer:
             outcomes = await client.create_transfers(transfers, deadline_s=deadline_s, sent_before=sent_before)
         except ClientError as error:
             program.client_history.by_error(transfers, error)
+            # The client has noticed that a recovery lost payments, and advises a restart.
             if RESTORED_ADVICE in str(error):
                 self._work.note_loss(program)
                 return None
             if isinstance(error, Rejected) and error.code == "quota":
+                # Over the quota, the payer retries or gives up with equal chances.
                 return None if program.rng.random() < 0.5 else False
             if isinstance(error, Rejected):
                 raise  # The request was valid, so a rejection is a bug.

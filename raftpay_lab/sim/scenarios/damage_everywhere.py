@@ -33,12 +33,14 @@ from raftpay_lab.sim.world.node_process import SimProcess
 KIND: Final = "damage"
 # These kinds leave damage of their own, so that a piece could be without an intact copy.
 EXCLUDED_KINDS: Final = ("rot", "unreadable", "misdirect", "alter")
+# The names of the three properties that this module checks.
 REPAIRED: Final = "scattered damage is repaired"
 NAMED: Final = "a lost file is named"
 MET: Final = "the damage is met"
 # A run has at least this many rounds. It goes on until every node has read damaged bytes in the same round.
 ROUNDS_MIN: Final = 3
 ROUNDS_MAX: Final = 12
+# This fraction of the runs ends with the same file damaged on every node.
 LOST_SHARE: Final = 1 / 3
 REPAIR_S: Final = 20.0
 # Stopped nodes start again within this time of each other.
@@ -49,6 +51,8 @@ _LENGTH_BYTES: Final = range(12, 16)
 
 
 class Circumstance(Enum):
+    """What the nodes are doing when the damage strikes."""
+
     KILLED = "all nodes were killed before"
     BLACKOUT = "all machines lost power before"
     RUNNING = "all nodes run on"
@@ -74,7 +78,7 @@ class _Place:
 
 @dataclass(slots=True)
 class _Holdings:
-    """What one node has on its disk. Entries are given by index and term."""
+    """What one node has on its disk. Entries are given by index and term, and the newest snapshot comes first."""
 
     member: SimNode
     snapshots: list[SnapshotInfo]
@@ -82,16 +86,17 @@ class _Holdings:
 
     @classmethod
     def of(cls, member: SimNode, process: SimProcess) -> "_Holdings":
-        found = cls(member, [info for info in (process.snapshots.newest, process.snapshots.previous) if info])
+        holdings = cls(member, [info for info in (process.snapshots.newest, process.snapshots.previous) if info])
         journal = process.journal
-        known = member.world.invariants.entries
+        all_entries = member.world.invariants.entries
         for index in range(max(2, journal.first_index), journal.synced_index + 1):
             entry = (index, journal.term_at(index))
             (name, start, _) = journal.place_of(index)
-            found.entries[entry] = _Place(name, start - RECORD_HEADER_BYTES, start + len(known[entry][0]))
-        return found
+            holdings.entries[entry] = _Place(name, start - RECORD_HEADER_BYTES, start + len(all_entries[entry][0]))
+        return holdings
 
     def has_file(self, name: str) -> bool:
+        """Return whether the node has an intact copy of this file."""
         return self.member.disk.exists(name) and not self.member.disk.is_damaged(name)
 
     def has_entry(self, entry: tuple[int, int]) -> bool:
@@ -116,6 +121,7 @@ class _Holdings:
 
     @property
     def has_state(self) -> bool:
+        """Return whether the node's newest snapshot, if it has one, and the table files of that snapshot are intact."""
         return all(map(self.has_file, [*(info.name for info in self.snapshots[:1]), *self.table_files]))
 
 
@@ -130,28 +136,40 @@ class _Scatterer:
         self._nodes = nodes
         self._is_power_lost = is_power_lost
         whole = [node for node in nodes if node.has_state]
-        # Otherwise the other nodes' snapshots would be the only copies of some entries.
+        # The keeper must reach as far as any node has compacted. Otherwise the snapshots of the other nodes, which may
+        # be damaged, would be the only copies of some entries.
         compacted_index = max(node.compacted_index for node in nodes)
-        self._keeper = rng.choice([node for node in whole if node.last_index >= compacted_index] or whole)
+        self._snapshot_keeper = rng.choice([node for node in whole if node.last_index >= compacted_index] or whole)
 
     def strike(self) -> None:
-        ways = [self._entry, self._entry, self._snapshots, self._table_file, self._sealed_file, self._derived_file]
+        """Damage up to three pieces of each disk."""
+        damagers = [
+            self._damage_entry,
+            self._damage_entry,
+            self._damage_snapshots,
+            self._damage_table_file,
+            self._damage_sealed_file,
+            self._damage_derived_file,
+        ]
         for node in self._rng.sample(self._nodes, len(self._nodes)):
             node.member.is_damaged = True
             node.member.damage_stops = 0
-            wanted = node.member.disk.strikes + self._rng.randint(1, 3)
-            for way in self._rng.sample(ways, len(ways)):
-                if node.member.disk.strikes < wanted:
-                    way(node)
+            strikes_wanted = node.member.disk.strikes + self._rng.randint(1, 3)
+            for damage in self._rng.sample(damagers, len(damagers)):
+                if node.member.disk.strikes < strikes_wanted:
+                    damage(node)
 
     def _others(self, node: _Holdings) -> list[_Holdings]:
         return [other for other in self._nodes if other is not node]
 
-    def _way(self, node: _Holdings) -> str:
-        """Choose a kind of damage. A simulated node does not watch for deleted files, so it loses them only if down."""
+    def _choose_damage(self, node: _Holdings) -> str:
+        """Choose "flip" for a flipped bit, "sector" for an unreadable sector, or "file" for a deleted file.
+
+        A simulated node does not watch for deleted files, so it loses a file only while it is down.
+        """
         return self._rng.choice(["flip", "flip", "sector", "file" if node.member.process is None else "flip"])
 
-    def _entry(self, node: _Holdings) -> None:
+    def _damage_entry(self, node: _Holdings) -> None:
         """Flip a bit of an entry, make a sector unreadable, or lose a whole segment of the journal."""
         rng = self._rng
         disk = node.member.disk
@@ -159,9 +177,10 @@ class _Scatterer:
         if not places:
             return
         place = rng.choice([rng.choice(places), places[-1]])
-        way = self._way(node)
+        way = self._choose_damage(node)
         offset = rng.choice([rng.randrange(RECORD_HEADER_BYTES), rng.randrange(place.stop - place.start)]) + place.start
         sector = offset - offset % SECTOR_BYTES
+        # The range of bytes that the damage would destroy. For a deleted file, that is all of them.
         start, stop = {"flip": (offset, offset + 1), "sector": (sector, sector + SECTOR_BYTES)}.get(way, (0, 1 << 40))
         hit = [
             entry
@@ -169,6 +188,7 @@ class _Scatterer:
             if other.name == place.name and other.start < stop and start < other.stop
         ]
         # If the last entry's length is lost, the node may be unable to tell whether more entries were there.
+        # Such damage is skipped, and so is any that would hit the last intact copy of an entry.
         hides_length = {"flip": offset - place.start in _LENGTH_BYTES, "sector": True}.get(way, self._is_power_lost)
         hides_end = hides_length and max(node.entries) in hit
         if hides_end or not all(any(other.has_entry(entry) for other in self._others(node)) for entry in hit):
@@ -181,40 +201,41 @@ class _Scatterer:
         else:
             disk.lose(place.name)
 
-    def _snapshots(self, node: _Holdings) -> None:
-        if node is not self._keeper:
+    def _damage_snapshots(self, node: _Holdings) -> None:
+        if node is not self._snapshot_keeper:
             for info in node.snapshots[: self._rng.randint(1, 2)]:
-                self._spoil(node, info.name)
+                self._damage_file(node, info.name)
 
-    def _table_file(self, node: _Holdings) -> None:
-        own = [] if node is self._keeper else [name for name in node.table_files if is_replaceable(name)]
+    def _damage_table_file(self, node: _Holdings) -> None:
+        own = [] if node is self._snapshot_keeper else [name for name in node.table_files if is_replaceable(name)]
         shared = self._with_copies(node, [name for name in node.table_files if not is_replaceable(name)])
         if own or shared:
-            self._spoil(node, self._rng.choice([*own, *shared]))
+            self._damage_file(node, self._rng.choice([*own, *shared]))
 
-    def _sealed_file(self, node: _Holdings) -> None:
+    def _damage_sealed_file(self, node: _Holdings) -> None:
         """Damage a file of history, and often also its lookup file, which can be rebuilt only from that."""
         if names := self._with_copies(node, [*filter(is_segment_file, _files_in(node.member, ARCHIVE_FOLDER))]):
             name = self._rng.choice([self._rng.choice(names), names[-1]])
-            self._spoil(node, name)
+            self._damage_file(node, name)
             if self._rng.random() < 0.5:
-                self._spoil(node, lookup_of(name))
+                self._damage_file(node, lookup_of(name))
 
-    def _derived_file(self, node: _Holdings) -> None:
+    def _damage_derived_file(self, node: _Holdings) -> None:
         """Damage a summary, a list or an index. These follow from the history, so no node needs an intact one."""
         names = _files_in(node.member, self._rng.choice([ARCHIVE_FOLDER, DERIVED_FOLDER]))
         if derived := [name for name in names if not is_segment_file(name)]:
-            self._spoil(node, self._rng.choice(derived))
+            self._damage_file(node, self._rng.choice(derived))
 
     def _with_copies(self, node: _Holdings, names: list[str]) -> list[str]:
+        """Return those of the named files of which another node has an intact copy."""
         return [name for name in names if any(other.has_file(name) for other in self._others(node))]
 
-    def _spoil(self, node: _Holdings, name: str) -> None:
+    def _damage_file(self, node: _Holdings, name: str) -> None:
         rng = self._rng
         disk = node.member.disk
         if not node.has_file(name):
             return
-        way = self._way(node)
+        way = self._choose_damage(node)
         offset = rng.randrange(disk.used_bytes(name))
         node.member.world.invariants.trace.note("damage", node.member.name, way, name, offset)
         if way == "file":
@@ -232,8 +253,8 @@ def _files_in(member: SimNode, folder: str) -> list[str]:
 class DamageEverywhere:
     """Runs the rounds of damage on a recovered cluster.
 
-    `wait` lets at most this many seconds pass, until a condition holds. `begin_payment` sends one more payment, and
-    `is_paid` says whether all have been answered.
+    `wait(seconds, is_over)` lets time pass until `is_over()` or the timeout. `begin_payment` sends one more payment,
+    and `is_paid` says whether all have been answered.
     """
 
     def __init__(
@@ -260,13 +281,13 @@ class DamageEverywhere:
         while rounds < ROUNDS_MIN or not self._counts.damaged_everywhere:
             if rounds == ROUNDS_MAX:
                 raise self._trace.violated(MET, f"in none of {rounds} rounds has every node read damaged bytes")
-            self._move_on()
+            self._pay_between_rounds()
             self._scatter(self._rng.choice([*Circumstance]))
             rounds += 1
         if self._loses_file:
             self._lose_everywhere()
 
-    def _move_on(self) -> None:
+    def _pay_between_rounds(self) -> None:
         """Pay some more, so that the nodes differ: one may miss the payments, and the term may change among them."""
         lagging = self._rng.choice([None, *self._members])
         if lagging is not None:
@@ -295,11 +316,13 @@ class DamageEverywhere:
                 raise self._trace.violated(REPAIRED, f"{member.name} {member.last_words}")
 
     def _holdings(self) -> list[_Holdings]:
+        """Wait until all nodes run, and return what each has on its disk."""
         self._wait(REPAIR_S, lambda: all(member.role != "down" for member in self._members))
         self._check_none_refuses()
         return [_Holdings.of(member, member.process) for member in self._members if member.process is not None]
 
     def _scatter(self, circumstance: Circumstance) -> None:
+        """Run one round: damage all disks, start the stopped nodes, and wait for the repairs."""
         nodes = self._holdings()
         is_power_lost = circumstance is Circumstance.BLACKOUT
         self._trace.note("damage everywhere", circumstance.value)
@@ -351,7 +374,7 @@ class DamageEverywhere:
         needed = [{file.name for file in info.header.files} for node in nodes for info in node.snapshots]
         names = sorted(name for name in set.intersection(*needed or [set()]) if name.endswith(".accounts"))
         if not names or any(min(node.entries, default=(3, 0))[0] <= 2 for node in nodes):
-            return  # A node could replay its log instead.
+            return  # There is no such file, or a node could do without it by replaying its log from entry 2, the first.
         name = self._rng.choice(names)
         backup = self._members[0].disk.undamaged_bytes(name)
         assert backup is not None

@@ -7,6 +7,8 @@ or promotes it, and follows the advice in any error. In other runs the operator 
 Before a promotion or restore, the primary is stopped or, if it has a lease, only cut off from the backup store. It
 comes back after the takeover. The payers know both clusters, and one more client knows only the primary.
 
+A *lazy* restore leaves the sealed history in the backup, from where the successor fetches it while it runs.
+
 These rules must hold:
 1. Once the successor may accept writes, the primary acknowledges nothing that the successor lacks. In the end the
    primary closes its ledger for writes.
@@ -52,20 +54,24 @@ from raftpay_lab.sim.world.cluster import SimCluster, program_for, restored_clus
 from raftpay_lab.sim.world.object_store import EVERYONE
 
 NODES: Final = 3
+# The standby's data directories are first filled from the backup at this simulated time.
 FILLED_S: Final = 1.5
 # A lazy restore, and the takeover after it, come this much later, so that there is history to leave in the backup.
 LAZY_DELAY_S: Final = 1.5
+# A planned switchover begins at a time in this range.
 SWITCHED_S: Final = (3.0, 5.0)
 # The primary is lost at a time in this range. That is earlier than a switchover, to leave time for the lease to expire.
 DISASTER_S: Final = (2.0, 3.0)
 # In this fraction of disasters, no fault strikes the successor while it waits to take over. Otherwise it would rarely
 # finish, because each new leader starts the wait again.
 PEACEFUL: Final = 0.7
+# In those runs, the time without faults lasts from the latest possible disaster until this simulated time.
 WAITED_S: Final = 13.0
 CLOSING_S: Final = 4.0
 # Faults that are to follow an armed standby's decision to promote itself are planned from this placeholder time on,
 # which no run reaches. They are moved to the real time of the decision once that is known.
 DECIDED_S: Final = 1000.0
+# With clock faults, the monotonic clocks of an armed standby run fast or slow by up to this fraction.
 DRIFT: Final = 0.02
 # A restored cluster accepts writes only after the primary has been silent for this long.
 SILENCE_S: Final = 30.0
@@ -74,6 +80,7 @@ WAIT_TIMEOUT_S: Final = 15.0
 # The old primary restarts after a delay in this range, and reaches the backup store after another such delay.
 BACK_S: Final = (0.0, 2.0)
 RETRY_S: Final = 0.2
+# The deadline of the client that knows only the primary, and its pause between two writes.
 STRAGGLER_S: Final = 0.5
 # The simulated operator recognises the advice in error messages by these phrases.
 ANEW: Final = "restore this standby anew"
@@ -104,14 +111,18 @@ class SimStandby:
         self.is_restored = backup.scenario.ending is ScenarioEnding.RESTORE
         # How many segments of history the successor's restore has left in the backup.
         self.missing_at_start = 0
+        # Once the takeover begins: the operator's client of the successor, and a client that knows only the primary.
         self._programs: list[ClientProcess] = []
         # If true, the primary comes back only when `come_back` is called, and not soon after the takeover.
         self.keeps_primary_away = False
+        # The last log index that the successor has inherited, and its first epoch.
         self._begun = BOOTSTRAPPED
         self._has_drift = False
         # `_is_wrong` is true while the successor's ledger differs from the primary's and nobody has noticed.
         self._is_wrong = backup.scenario.is_wrong
+        # Whether the faults have stopped.
         self._is_over = False
+        # Whether the old primary has returned and reaches the backup store again.
         self._is_back = False
         # The bootstrap id that an error told the operator to pass to `raftpay open --replace`.
         self._replaces: int | None = None
@@ -153,11 +164,13 @@ class SimStandby:
         if self._scenario.is_armed:
             self._has_drift = "clock" in kinds
             later = draw_fault_plan(self._rng, kinds, first_s=DECIDED_S, last_s=DECIDED_S + AFTER_DECISION_S)
+            # The condition leaves out a fault for the end of the run, which has no duration.
             self.planned += [
                 replace(fault, number=number + len(drawn) + fault.number) for fault in later if fault.lasts_s
             ]
 
     def begin(self, workload: Workload) -> None:
+        """Schedule the restore of the standby, and the disaster or switchover."""
         if self.is_used:
             self._client_history = workload.client_history
             workload.successor_addresses = self.addresses
@@ -205,7 +218,7 @@ class SimStandby:
         cluster.start()
         if not self._is_over:
             cluster.faults.start([fault for fault in self.planned if fault.at_s > self._schedule.now_s])
-        self._schedule.after(RETRY_S, self._look, cluster)
+        self._schedule.after(RETRY_S, self._poll_status, cluster)
 
     def _try_fill(self, state: RebuiltLedger) -> SimCluster | None:
         """Build the successor from a restored ledger, or return None if the backup is still nearly empty."""
@@ -216,17 +229,18 @@ class SimStandby:
         self._is_wrong = self._is_wrong and not self._is_over
         if state.index <= BOOTSTRAP_INDEX or (self._is_wrong and not ledger.account_count):
             return None
+        # Corrupt the standby's ledger by changing the first account's limit. Rule 4 says that this is noticed.
         if self._is_wrong:
             ledger._tables.accounts.limits[0] += 1
         site = BackupSite(
             route,
             standby=STANDBY_CONFIG,
-            on_open=self._opening,
+            on_open=self._on_successor_opens,
             has_own_clocks=self._scenario.is_armed,
             suspend=self._scenario.suspend,
         )
         if self.is_restored:
-            site = BackupSite(route, self._backup.config, knock=self._knock, on_open=self._opening)
+            site = BackupSite(route, self._backup.config, knock=self._knock, on_open=self._on_successor_opens)
         cluster = restored_cluster(
             self._first.world, state, self.names, site, self._rng, is_by_host=self._scenario.is_by_host
         )
@@ -246,7 +260,7 @@ class SimStandby:
             else self._first.knock(address)
         )
 
-    def _look(self, cluster: SimCluster) -> None:
+    def _poll_status(self, cluster: SimCluster) -> None:
         """Poll the standby's status as an operator would with `raftpay standby status`, and follow its advice."""
         if cluster is not self.cluster or self.epoch is not None or self.is_restored:
             return
@@ -259,7 +273,7 @@ class SimStandby:
         self._follow_advice(cluster, " ".join(info.problem for info in followings if info is not None))
         # A later command may have set the corrupted limit anew, which leaves nothing to notice.
         self._is_wrong = self._is_wrong and _newest_samples(cluster).isdisjoint(_newest_samples(self._first))
-        self._schedule.after(RETRY_S, self._look, cluster)
+        self._schedule.after(RETRY_S, self._poll_status, cluster)
 
     def _follow_advice(self, cluster: SimCluster | None, advice: str) -> None:
         """If the advice is to restore the backup again, shut the standby down for good and restore a new cluster."""
@@ -275,22 +289,24 @@ class SimStandby:
         self.cluster = None
         self._is_wrong = False
         self.is_restored = RESTORE in advice or is_lost
-        self._note_name(advice)
+        self._try_note_bootstrap_id(advice)
         self._fill()
 
-    def _note_name(self, advice: str) -> bool:
+    def _try_note_bootstrap_id(self, advice: str) -> bool:
         """Remember the bootstrap id if the advice names one for `--replace`, and return whether it did."""
-        if (found := REPLACE.search(advice)) is not None:
-            self._replaces = int(found[1], 16)
-        return found is not None
+        if (match := REPLACE.search(advice)) is not None:
+            self._replaces = int(match[1], 16)
+        return match is not None
 
     # ---- the takeover
 
     def _strike(self) -> None:
         """Start the disaster or the planned switchover, as soon as the successor is ready for it."""
         is_ready = self._backup.shipped_index > BOOTSTRAP_INDEX if self.is_restored else self.cluster is not None
-        is_beginning = self._scenario.is_synchronous and not self._first.world.invariants.synchronous.promised_max
-        if not is_ready or is_beginning or self._is_wrong:
+        is_not_yet_synchronous = (
+            self._scenario.is_synchronous and not self._first.world.invariants.synchronous.promised_max
+        )
+        if not is_ready or is_not_yet_synchronous or self._is_wrong:
             self._schedule.after(RETRY_S, self._strike)
             return
         scenario = self._scenario
@@ -304,21 +320,24 @@ class SimStandby:
         ]
         if scenario.is_armed:
             operator = self._programs[0]
-            operator.begin(lambda: self.unattended.arm(operator.client, self._cut_off, self._trouble))
+            operator.begin(
+                lambda: self.unattended.arm(operator.client, self._cut_off, self._start_faults_after_decision)
+            )
         else:
             self._cut_off()
 
-    def _trouble(self) -> None:
+    def _start_faults_after_decision(self) -> None:
         """Start the faults that were planned for the time right after an armed standby decides to promote itself."""
         if self.cluster is not None and not self._is_over:
             self.cluster.world.site.route.is_sound = not self._scenario.healthy_weight
             shift_s = self._schedule.now_s - DECIDED_S
-            later = [one for one in self.planned if DECIDED_S <= one.at_s < AT_THE_END_S]
-            self.cluster.faults.start([replace(one, at_s=one.at_s + shift_s) for one in later])
+            later = [fault for fault in self.planned if DECIDED_S <= fault.at_s < AT_THE_END_S]
+            self.cluster.faults.start([replace(fault, at_s=fault.at_s + shift_s) for fault in later])
 
     def _cut_off(self) -> None:
+        """Let the disaster strike the primary, unless this is a switchover. Then schedule the takeover."""
         scenario = self._scenario
-        self._programs[1].begin(self._straggle)
+        self._programs[1].begin(self._write_to_old_primary)
         if scenario.accepts_loss:
             self._backup.route.cuts[EVERYONE] = scenario.cut
             if scenario.is_stopped:
@@ -330,9 +349,9 @@ class SimStandby:
     def _start_takeover(self) -> None:
         if self._scenario.ending is ScenarioEnding.RESTORE:
             self._fill()
-        self._programs[0].begin(self._succeed)
+        self._programs[0].begin(self._take_over)
 
-    async def _straggle(self) -> None:
+    async def _write_to_old_primary(self) -> None:
         """Keep writing to the old primary, like a client with stale addresses, so that its answers get checked."""
         for number in count():
             if self._is_back:
@@ -341,7 +360,8 @@ class SimStandby:
                 await self._programs[1].client.create_accounts([Account(f"s{number}", "EUR")], deadline_s=STRAGGLER_S)
             await asyncio.sleep(STRAGGLER_S)
 
-    def _opening(self, time: int, epoch: Epoch) -> None:
+    def _on_successor_opens(self, time: int, epoch: Epoch) -> None:
+        """Tell the checkers that the successor opens at the ledger time `time`, and whether payments may be lost."""
         self._first.world.history.close(time)
         if not self._scenario.is_synchronous:
             self._client_history.has_lost_writes = self._scenario.accepts_loss or self.is_restored
@@ -356,7 +376,8 @@ class SimStandby:
         if keeps_lineage or not self._backup.has_lost:
             self._first.world.invariants.synchronous.note_opened(epoch.index, keeps_lineage=keeps_lineage)
 
-    async def _succeed(self) -> None:
+    async def _take_over(self) -> None:
+        """Open or promote the successor, or wait until it promotes itself. Retry, and follow the advice of errors."""
         client = self._programs[0].client
         while self.epoch is None:
             cluster = self.cluster
@@ -375,7 +396,7 @@ class SimStandby:
             except Rejected as error:
                 if RESTORE in str(error) or ANEW in str(error):
                     self._schedule.after(0.0, self._follow_advice, cluster, str(error))
-                elif cluster is self.cluster and not self._note_name(str(error)):
+                elif cluster is self.cluster and not self._try_note_bootstrap_id(str(error)):
                     raise
                 await asyncio.sleep(RETRY_S)
         self._trace.note("took over", self.epoch)
@@ -413,12 +434,12 @@ class SimStandby:
         processes = [member.process for member in self._first.present()]
         running = [process for process in processes if process is not None and process.is_open]
         if self.freezes_first:
-            leaders = [one.node.service.lifecycle for one in running if one.raft.role == LEADER]
-            is_open = any(one.state is not LedgerState.CLOSED and not one.is_empty for one in leaders)
+            leaders = [node.node.service.lifecycle for node in running if node.raft.role == LEADER]
+            is_open = any(node.state is not LedgerState.CLOSED and not node.is_empty for node in leaders)
         else:
             is_open = any(process.replica.machine.epoch.is_open for process in running)
         successors = [member for member in self.cluster.present() if member.process and member.process.is_open]
-        unfinished = [f"{one.name}: the source of its history" for one in successors if has_history_source(one.disk)]
+        unfinished = [f"{node.name}: the source of its history" for node in successors if has_history_source(node.disk)]
         return ["the first cluster: its ledger is open"] * is_open + unfinished + self.cluster.unrepaired()
 
     def check(self, first: Ledger) -> tuple[Ledger, set[str]]:
@@ -435,20 +456,20 @@ class SimStandby:
         self.cluster.check_ledgers(ledger.state_digest())
         for records in pages(first.query_transfers, TransferQuery(limit=QUERY_LIMIT_MAX)):
             kept = ledger.lookup_transfers([record.id for record in records])
-            for then, now in zip(records, kept, strict=True):
-                is_kept = now is not None and now.timestamp == then.timestamp
-                if now is None:
-                    lost.add(then.id)
+            for original, survivor in zip(records, kept, strict=True):
+                is_kept = survivor is not None and survivor.timestamp == original.timestamp
+                if survivor is None:
+                    lost.add(original.id)
                 # An audit event's real time is in its id, because its `timestamp` is that of the previous log entry.
                 time = (
-                    AuditRecord.of(then.id, then.reference).time
-                    if then.debit_account == AUDIT_ACCOUNT
-                    else then.timestamp
+                    AuditRecord.of(original.id, original.reference).time
+                    if original.debit_account == AUDIT_ACCOUNT
+                    else original.timestamp
                 )
                 if is_kept != (time <= self.epoch.time):
                     raise self._trace.violated(
                         "a standby has what was paid before the time that it names",
-                        f"that is {self.epoch.time}; of {then} it has {now}",
+                        f"that is {self.epoch.time}; of {original} it has {survivor}",
                     )
         self._backup.check_missing(first, ledger)
         self._backup.check_lease(self._first.world.history, self.epoch.time)
@@ -456,7 +477,7 @@ class SimStandby:
 
 
 def _newest_samples(cluster: SimCluster) -> set[tuple[int, int]]:
-    """Return each running node's newest digest, with the primary's log index."""
+    """Return each running node's newest ledger digest as (index in the primary's log, digest)."""
     processes = [member.process for member in cluster.members]
     machines = [process.replica.machine for process in processes if process is not None and process.is_open]
     return {machine.samples[-1] for machine in machines if machine.samples}

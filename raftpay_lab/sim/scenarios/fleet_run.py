@@ -1,6 +1,11 @@
-"""Runs a fleet against simulated nodes whose requests, handshakes and links take time, and demands that it recovers.
+"""Runs a fleet of impatient clients (fleet.py) against simulated nodes, for `raftpay sim --fleet`.
 
-The nodes have the product's timeouts. Their capacity is scaled down to a few hundred payments a second.
+A run measures the cluster's *capacity* in payments a second, causes one kind of trouble, and demands that *goodput*,
+the rate of acknowledged payments, soon becomes normal again. Finally it compares the ledger with what the clients were
+told.
+
+The nodes have the product's timeouts. Their requests, handshakes and links take simulated time, which scales the
+capacity down to a few hundred payments a second.
 """
 
 import asyncio
@@ -24,8 +29,10 @@ from raftpay_lab.sim.world.node import leader_of
 from raftpay_lab.sim.world.sockets import ConnectedLoop
 
 CLIENTS: Final = 40
-# A simulated command has a high fixed cost, so the small ones that overtake leave less goodput than on real nodes.
+# In a burst, goodput must stay at this fraction of the capacity. It is lower than on real nodes, because a simulated
+# command has a high fixed cost, and small writes that overtake large ones get commands of their own (group_commit.py).
 GOODPUT_SHARE_MIN: Final = 0.6
+# Goodput must be normal this soon after the trouble.
 RECOVERY_S_MAX: Final = 3.0
 # After random faults, the nodes may first have to notice a dead connection, dial again and catch up.
 FAULTS_RECOVERY_S_MAX: Final = 12.0
@@ -45,9 +52,11 @@ FAULT_KINDS: Final = (
     "transfer",
 )
 _LINK: Final = LinkProfile(round_trip_s=0.002, bytes_s=100_000, narrow_bytes_s=100_000, is_deep=False)
+# The time that a node spends on each new connection, and on each read from one.
 _HANDSHAKE_S: Final = 0.002
 _READ_S: Final = 0.0002
-_BALLAST: Final = 7
+# Each payment carries this many more transfers, to make it costlier.
+_EXTRA_TRANSFERS: Final = 7
 _RUN_S_MAX: Final = 300.0
 
 
@@ -96,13 +105,14 @@ class FleetRun:
         try:
             self._cluster.start()
             self._cluster.bootstrap()
-            self._loop.deliver(lambda: tasks.append(self._loop.create_task(self._endure(trouble))))
+            self._loop.deliver(lambda: tasks.append(self._loop.create_task(self._run(trouble))))
             pass_time(_RUN_S_MAX, tasks[0].done)
             tasks[0].result()
         finally:
             self._loop.die()
 
     async def _burst(self, fleet: Fleet, capacity: float) -> None:
+        """Overload the cluster for ten seconds, and check the goodput of the last five."""
         terms = len(self._world.invariants.leaders)
         await fleet.offer(2.5 * capacity, 5)
         share = await fleet.offer(2.5 * capacity, 5) / capacity
@@ -110,6 +120,7 @@ class FleetRun:
         self._demand(len(self._world.invariants.leaders) == terms, "load alone caused an election")
 
     async def _frozen_leader(self, fleet: Fleet, capacity: float) -> None:
+        """Pause the leader for the rest of the run."""
         await fleet.offer(capacity / 3, 1)
         leader = leader_of(self._cluster.members)
         assert leader is not None
@@ -135,6 +146,7 @@ class FleetRun:
         took_s = self._loop.time() - began_s
         assert took_s > 16, "the batch must be slow"
         self._demand(paying.exception() is None, f"a slow batch ended with {paying.exception()!r}")
+        # The result number 0 means "created". If the batch had been logged twice, the answer could say "exists".
         self._demand(not any(paying.result().numbers), "a slow batch was logged twice")
 
     async def _random_faults(self, fleet: Fleet, capacity: float) -> None:
@@ -145,24 +157,24 @@ class FleetRun:
         schedule.after(lasts_s, self._cluster.faults.stop)
         await fleet.offer(capacity / 2, lasts_s)
 
-    async def _endure(self, trouble: FleetTrouble) -> None:
+    async def _run(self, trouble: FleetTrouble) -> None:
         await self._client().create_accounts(ACCOUNTS)
-        fleet = Fleet([self._client() for _ in range(CLIENTS)], self._rng, ballast=_BALLAST)
+        fleet = Fleet([self._client() for _ in range(CLIENTS)], self._rng, ballast=_EXTRA_TRANSFERS)
         await fleet.offer(CLIENTS, 2)
         capacity = await fleet.measure_capacity(2)
-        begin = {
+        cause_trouble = {
             FleetTrouble.BURST: self._burst,
             FleetTrouble.FROZEN_LEADER: self._frozen_leader,
             FleetTrouble.FROZEN_CLUSTER: self._frozen_cluster,
             FleetTrouble.SLOW_BATCH: self._slow_batch,
             FleetTrouble.RANDOM_FAULTS: self._random_faults,
         }[trouble]
-        await begin(fleet, capacity)
+        await cause_trouble(fleet, capacity)
         ended_s = self._loop.time()
         limit_s = FAULTS_RECOVERY_S_MAX if trouble is FleetTrouble.RANDOM_FAULTS else RECOVERY_S_MAX
         await fleet.offer(capacity / 3, limit_s + RECOVERY_S_MAX)
         await fleet.finish()
-        self.paid_count = sum(one.told == "paid" for one in fleet.payments)
+        self.paid_count = sum(payment.told == "paid" for payment in fleet.payments)
         normal_s = fleet.normal_after_s(ended_s)
         self._demand(normal_s <= limit_s, f"goodput was normal only {normal_s} s after the {trouble.value}")
         self.recovery_s = normal_s
@@ -176,6 +188,6 @@ class FleetRun:
         client._router = Router(addresses, self._rng)
         return client
 
-    def _demand(self, is_so: bool, otherwise: str) -> None:
-        if not is_so:
-            raise self._world.invariants.trace.violated("goodput", otherwise)
+    def _demand(self, condition: bool, failure_message: str) -> None:
+        if not condition:
+            raise self._world.invariants.trace.violated("goodput", failure_message)

@@ -5,6 +5,7 @@ These rules must hold:
 2. Reads are still answered, even without the leader, and after all nodes restart with some index files missing.
 3. A write succeeds once there is space again, without a restart.
 
+simulation.py starts this phase after the cluster has recovered from the random faults.
 linearizability.py checks these answers and refusals like all others.
 """
 
@@ -22,14 +23,17 @@ from raftpay_lab.sim.world.node import SimNode, leader_of
 
 # Of the runs that allow the fault kind "full", this fraction ends with all disks full.
 SHARE: Final = 0.1
+# The phase must be over within this time.
 LASTS_S_MAX: Final = 90.0
 # Wait this long before filling the disks, so that nodes can restore the emergency space that earlier faults used up.
 _CALM_S: Final = 0.3
 _DEADLINE_S: Final = 15.0
-_NEIGHBOUR_EVERY_S: Final = 0.2
+# The other program takes the freed bytes at this interval.
+_REFILL_EVERY_S: Final = 0.2
 
 
 def is_drawn(seed: int) -> bool:
+    """Return whether this seed's run is one of those that end with full disks."""
     return random.Random(f"all disks {seed}").random() < SHARE
 
 
@@ -44,18 +48,20 @@ class AllDisksFull:
         self._trace = cluster.world.invariants.trace
         self._numbers = count()
         self.is_done = self._has_space = False
-        self.program = program_for(cluster.world, "127.0.0.9:1", [one.name for one in self._members], self._rng)
+        self.program = program_for(cluster.world, "127.0.0.9:1", [node.name for node in self._members], self._rng)
         self.program.begin(self._run)
         for member in self._members:
             self._schedule.after(_CALM_S + self._rng.choice([0.0, self._rng.random()]), self._fill, member)
 
     def _fill(self, member: SimNode) -> None:
+        """Keep shrinking the disk's capacity to the space in use. Once `_has_space` is set, leave it large and stop."""
         member.disk.capacity_bytes = PLENTY_BYTES
         if not self._has_space:
             member.disk.capacity_bytes -= member.disk.free_bytes()
-            self._schedule.after(_NEIGHBOUR_EVERY_S, self._fill, member)
+            self._schedule.after(_REFILL_EVERY_S, self._fill, member)
 
     def _kill(self, member: SimNode) -> None:
+        """Kill a node, delete some of its index files (`.run`), and take away the space that this frees."""
         member.is_off = True
         member.end(why="killed, all disks are full")
         for name in member.disk.list(DERIVED_FOLDER):
@@ -79,6 +85,7 @@ class AllDisksFull:
         self.is_done = True
 
     async def _write(self, deadline_s: float) -> None:
+        """Create a few accounts with long ids, which use up space in the journal."""
         ids = [f"ballast-{next(self._numbers):050}" for _ in range(self._rng.randint(1, 12))]
         await self.program.client.create_accounts([Account(id, "EUR") for id in ids], deadline_s=deadline_s)
 
@@ -92,6 +99,7 @@ class AllDisksFull:
             await asyncio.sleep(0.05)
 
     async def _read(self, when: str) -> None:
+        """Check that a lookup is answered. `when` describes the situation for the message of a violation."""
         await asyncio.sleep(0.2)
         try:
             await self.program.client.lookup_accounts([f"ballast-{0:050}"], deadline_s=_DEADLINE_S)

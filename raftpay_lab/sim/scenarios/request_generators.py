@@ -47,7 +47,7 @@ from raftpay_lab.sim.trace import SimTrace
 # ADMIN_SHARE of all runs send admin requests. In those runs, they are _ADMIN_OPERATION_SHARE of the operations.
 ADMIN_SHARE: Final = 0.2
 _ADMIN_OPERATION_SHARE: Final = 0.1
-_NAMES: Final = 20
+_ACCESS_NAME_COUNT: Final = 20
 
 
 class AdminGenerator:
@@ -56,18 +56,18 @@ class AdminGenerator:
     def __init__(self, seed: int, *, has_spare: bool = False) -> None:
         self._has_spare = has_spare
         self._rng = random.Random(f"who acts {seed}")
-        self._are_done = self._rng.random() < ADMIN_SHARE
+        self._is_used = self._rng.random() < ADMIN_SHARE
 
     def draw(self) -> ClientAction | None:
         """Return a random admin request, or None if the payer should do something else this time."""
         rng = self._rng
-        if not self._are_done or rng.random() >= _ADMIN_OPERATION_SHARE:
+        if not self._is_used or rng.random() >= _ADMIN_OPERATION_SHARE:
             return None
         if self._has_spare and rng.random() < 0.3:
             seconds = rng.choice([0.0, 1.0, 3600.0])
             return lambda client: client.pause_automation(seconds)
         choice = rng.random()
-        name = f"p{rng.randrange(_NAMES)}"
+        name = f"p{rng.randrange(_ACCESS_NAME_COUNT)}"
         if choice < 0.3:
             new = ExpiringAccess(name, rng.choice([*Role]), rng.randbytes(32))
             return lambda client: client._ask(Operations.add_access, new)
@@ -75,6 +75,7 @@ class AdminGenerator:
             return lambda client: client.remove_access(name)
         if choice < 0.7:
             action = rng.choice([OperatorAction.FREEZE, OperatorAction.UNFREEZE])
+            # Payers never pay with the accounts whose ids begin with "x". Many of these ids do not exist.
             account = f"x{rng.randrange(300)}"
             return lambda client: client.operate(action, account)
         return lambda client: client.list_access()
@@ -95,6 +96,7 @@ class ApplicationGenerator:
         self.are_used = self.rng.random() < APPLICATION_SHARE
         self._client_history = client_history
         self._sent: list[Transaction] = []
+        # The ids of the accounts that this generator has opened, and one id that does not exist.
         self._opened = ["nobody"]
 
     def draw(self, single: Callable[[], Transfer]) -> ClientOperation | None:
@@ -110,45 +112,51 @@ class ApplicationGenerator:
             return ClientOperation(transaction=Transaction(single().id, reverses=rng.choice(self._sent).id))
         if choice < 0.6:
             flags = rng.choice([0, 0, TransferFlag.PENDING | TransferFlag.MAKER_ONLY])
-            transfer = replace(single(), flags=flags, reference=self._value(), metadata=self._pairs())
+            transfer = replace(single(), flags=flags, reference=self._draw_value(), metadata=self._draw_metadata())
             return ClientOperation([transfer], pending=transfer.id if flags else "")
         if choice < 0.65:
             self._opened.append(f"m{single().id}")
             return ClientOperation(
-                accounts=[Account(self._opened[-1], "EUR", reference=self._value(), metadata=self._pairs())]
+                accounts=[
+                    Account(self._opened[-1], "EUR", reference=self._draw_value(), metadata=self._draw_metadata())
+                ]
             )
         return ClientOperation(ask=self._draw_action())
 
-    def _value(self) -> str:
+    def _draw_value(self) -> str:
         return f"v{self.rng.randrange(_VALUES)}"
 
-    def _pairs(self) -> dict[str, str]:
-        return {key: self._value() for key in self.rng.sample(["order", "shop", "é"], self.rng.randint(1, 3))}
+    def _draw_metadata(self) -> dict[str, str]:
+        return {key: self._draw_value() for key in self.rng.sample(["order", "shop", "é"], self.rng.randint(1, 3))}
 
     def _transaction(self, single: Callable[[], Transfer]) -> Transaction:
+        """Return a transaction of one to four legs. Some legs are holds, and some transactions have a condition."""
         rng = self.rng
         flags = [rng.choice([0, 0, 0, TransferFlag.PENDING]) for _ in range(rng.randint(1, 4))]
-        legs = [replace(single(), id="", flags=one, timeout_s=rng.choice([0, 2]) if one else 0) for one in flags]
+        legs = [
+            replace(single(), id="", flags=leg_flags, timeout_s=rng.choice([0, 2]) if leg_flags else 0)
+            for leg_flags in flags
+        ]
         conditions = [Condition(legs[0].debit_account, -100, with_holds=rng.random() < 0.5)] * (rng.random() < 0.3)
-        return Transaction(single().id, legs, conditions, rng.choice([None, self._pairs()]))
+        return Transaction(single().id, legs, conditions, rng.choice([None, self._draw_metadata()]))
 
     def _draw_action(self) -> ClientAction:
         """Return a random query, account update or retry of an earlier request."""
         rng = self.rng
-        pairs = self._pairs()
-        value = self._value()
+        metadata = self._draw_metadata()
+        value = self._draw_value()
         account = rng.choice(self._opened)
         limit = rng.choice([1, 20])
-        ids = [one.id for one in rng.sample(self._sent, min(3, len(self._sent)))] or ["nobody's"]
-        search = TransferQuery(limit=limit, newest_first=rng.random() < 0.5, metadata=pairs)
+        ids = [transaction.id for transaction in rng.sample(self._sent, min(3, len(self._sent)))] or ["nobody's"]
+        search = TransferQuery(limit=limit, newest_first=rng.random() < 0.5, metadata=metadata)
         action = rng.choice([OperatorAction.FREEZE, OperatorAction.UNFREEZE])
         asks: list[ClientAction] = [
             lambda client: client.lookup_transactions(ids),
             lambda client: client.query_transfers(search),
             lambda client: client.query_transfers(replace(search, metadata=None, reference=value)),
-            lambda client: client.list_accounts(AccountsQuery(limit=limit, metadata=pairs)),
+            lambda client: client.list_accounts(AccountsQuery(limit=limit, metadata=metadata)),
             lambda client: client.list_accounts(AccountsQuery(limit=limit, reference=value)),
-            lambda client: client.update_account(account, {"order": None, **pairs}),
+            lambda client: client.update_account(account, {"order": None, **metadata}),
             lambda client: client.operate(action, account),
             self._retry_transaction,
             self._retry_refused,
@@ -176,7 +184,8 @@ class ApplicationGenerator:
 CARD_SHARE: Final = 0.25
 _CARD_OPERATION_SHARE: Final = 0.5
 _TODAY: Final = Calendar().day_of(EPOCH_NS)
-_STEPS: Final = (*[POST | KEEP_REST] * 4, *[ADJUST] * 4, POST, POST | FORCED, VOID)
+# The flags of a transfer that acts on a hold. Most capture a part or adjust the hold, so that it stays open.
+_HOLD_STEP_FLAGS: Final = (*[POST | KEEP_REST] * 4, *[ADJUST] * 4, POST, POST | FORCED, VOID)
 
 
 class CardGenerator:
@@ -185,7 +194,8 @@ class CardGenerator:
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(f"cards {seed}")
         self.are_used = self.rng.random() < CARD_SHARE
-        # The ids of the holds and payments that were sent, whether or not they succeeded.
+        # The ids of the holds and payments that were sent, whether or not they succeeded. "nothing" is an id that does
+        # not exist.
         self._holds: list[str] = []
         self._payments = ["nothing"]
 
@@ -200,7 +210,7 @@ class CardGenerator:
             self._holds.append(new.id)
             return ClientOperation([replace(new, flags=PENDING, timeout_s=rng.choice([0, 0, 2, 5]))])
         if choice < 0.6:
-            return ClientOperation([self._step(new.id)])
+            return ClientOperation([self._hold_step(new.id)])
         if choice < 0.7:
             flags, amount = rng.choice([(0, 3), (TAKE_REST, None), (TAKE_REST | FORCED, None)])
             refund = Transfer(new.id, "", "", amount, flags=REVERSAL | flags, target_id=rng.choice(self._payments))
@@ -215,9 +225,10 @@ class CardGenerator:
             )
         return ClientOperation(ask=self._draw_action(new.debit_account))
 
-    def _step(self, id_: str) -> Transfer:
+    def _hold_step(self, id_: str) -> Transfer:
+        """Return a transfer that captures, adjusts or voids a hold, usually one of the four newest."""
         rng = self.rng
-        flags = rng.choice(_STEPS)
+        flags = rng.choice(_HOLD_STEP_FLAGS)
         hold = rng.choice(self._holds[-rng.choice([4, 4, 100]) :])
         step = Transfer(id_, "", "", None, flags=flags, target_id=hold)
         if flags == ADJUST:
@@ -246,38 +257,48 @@ class CardGenerator:
 
     def check(self, ledger: Ledger, trace: SimTrace) -> None:
         """Check that holds and refunds add up in the final ledger, and that no closed accounting period changed."""
-        made = [one for one in items_of(ledger.query_transfers, TransferQuery(), {}) if not one.is_successor]
-        closed = ""
-        for one in made:
-            closed = max(closed, one.reference.partition(" close_period ")[2])
-            if one.value_date and one.value_date.isoformat() <= closed:
-                raise trace.violated("a closed period never changes", f"{one} came after {closed} was closed")
-        for problem in _problems(ledger, made):
+        # Leave out the rows that the ledger itself made to continue a hold.
+        made = [
+            transfer for transfer in items_of(ledger.query_transfers, TransferQuery(), {}) if not transfer.is_successor
+        ]
+        # The last closed day as an ISO date, which is read from the audit record of each `close_period`.
+        closed_until = ""
+        for transfer in made:
+            closed_until = max(closed_until, transfer.reference.partition(" close_period ")[2])
+            if transfer.value_date and transfer.value_date.isoformat() <= closed_until:
+                raise trace.violated(
+                    "a closed period never changes", f"{transfer} came after {closed_until} was closed"
+                )
+        for problem in _find_wrong_totals(ledger, made):
             raise trace.violated("holds and refunds add up", problem)
 
 
-def _problems(ledger: Ledger, made: list[TransferRecord]) -> Iterator[str]:
-    totals = dict[str, int]()
+def _find_wrong_totals(ledger: Ledger, made: list[TransferRecord]) -> Iterator[str]:
+    """Recompute the totals of holds and refunds from the transfers `made`, and describe each disagreement."""
+    hold_totals = dict[str, int]()
     captured = Counter[str]()
     refunded = Counter[str]()
-    for one in made:
-        if one.flags & (PENDING | ADJUST):
-            totals[one.hold_id] = one.hold_total if one.flags & ADJUST else one.amount
-        elif one.flags & POST:
-            captured[one.hold_id] += one.amount
-            if captured[one.hold_id] > totals[one.hold_id] and not one.flags & FORCED:
-                yield f"{one} captures more than the total of {totals[one.hold_id]}"
-    days = {one.id: one.value_date or date_of(Calendar().day_of(one.timestamp)) for one in made}
-    for one in reversed(made):
-        if one.flags & REVERSAL:
-            refunded[one.target_id] += one.amount - refunded[one.id]
-            if days[one.id] < days[one.target_id]:
-                yield f"{one} counts on a day before its target, which counts on {days[one.target_id]}"
-    for one in filter(None, ledger.lookup_transfers([one.id for one in made])):
-        remaining = totals[one.id] - captured[one.id] if one.pending_status == "pending" else 0
-        due = [captured[one.id], remaining, refunded[one.id]]
-        if [one.captured or 0, one.remaining or 0, one.refunded or 0] != due or refunded[one.id] > one.amount:
-            yield f"{one} has captured, remaining and refunded {due} by its transfers"
+    for transfer in made:
+        if transfer.flags & (PENDING | ADJUST):
+            hold_totals[transfer.hold_id] = transfer.hold_total if transfer.flags & ADJUST else transfer.amount
+        elif transfer.flags & POST:
+            captured[transfer.hold_id] += transfer.amount
+            if captured[transfer.hold_id] > hold_totals[transfer.hold_id] and not transfer.flags & FORCED:
+                yield f"{transfer} captures more than the total of {hold_totals[transfer.hold_id]}"
+    days = {transfer.id: transfer.value_date or date_of(Calendar().day_of(transfer.timestamp)) for transfer in made}
+    # Go from the newest to the oldest, because a refund counts only as far as it has not been reversed itself.
+    for transfer in reversed(made):
+        if transfer.flags & REVERSAL:
+            refunded[transfer.target_id] += transfer.amount - refunded[transfer.id]
+            if days[transfer.id] < days[transfer.target_id]:
+                yield f"{transfer} counts on a day before its target, which counts on {days[transfer.target_id]}"
+    for transfer in filter(None, ledger.lookup_transfers([transfer.id for transfer in made])):
+        remaining = hold_totals[transfer.id] - captured[transfer.id] if transfer.pending_status == "pending" else 0
+        expected = [captured[transfer.id], remaining, refunded[transfer.id]]
+        if [transfer.captured or 0, transfer.remaining or 0, transfer.refunded or 0] != expected or refunded[
+            transfer.id
+        ] > transfer.amount:
+            yield f"{transfer} has captured, remaining and refunded {expected} by its transfers"
     reserved = Counter[str]()
     for hold in items_of(ledger.open_holds, HoldsQuery(), {}):
         reserved[hold.debit_account] += hold.remaining or 0
@@ -312,7 +333,7 @@ class QueryGenerator:
             read = AGE_MAX_S
         account = rng.choice(self._accounts)
         limit = rng.choice(PAGE_SIZES)
-        is_new = rng.random() < 0.5
+        newest_first = rng.random() < 0.5
         choice = rng.random()
         if choice < 0.4:
             ids = rng.sample(self._accounts, 2)
@@ -320,10 +341,10 @@ class QueryGenerator:
         if choice < 0.55:
             return self._lookup(read)
         if choice < 0.65:
-            query = AccountQuery(account, limit=limit, newest_first=is_new)
-            return lambda client: _pages(client, query, read)
+            query = AccountQuery(account, limit=limit, newest_first=newest_first)
+            return lambda client: _read_two_pages(client, query, read)
         if choice < 0.75:
-            query = AccountQuery(account, limit=limit, newest_first=is_new, direction="debit")
+            query = AccountQuery(account, limit=limit, newest_first=newest_first, direction="debit")
             return lambda client: client.account_balances(query, read=read)
         if choice < 0.85:
             time = (
@@ -333,7 +354,7 @@ class QueryGenerator:
             )
             return lambda client: client.balance_at(account, time, read=read)
         if choice < 0.9:
-            search = TransferQuery(currency="EUR", limit=limit, newest_first=is_new)
+            search = TransferQuery(currency="EUR", limit=limit, newest_first=newest_first)
             return lambda client: client.query_transfers(search, read=read)
         if choice < 0.95:
             return lambda client: client.list_accounts(AccountsQuery(prefix="a", limit=limit), read=read)
@@ -351,7 +372,7 @@ class QueryGenerator:
         return ask
 
 
-async def _pages(client: AsyncClient, query: AccountQuery, read: Read) -> None:
+async def _read_two_pages(client: AsyncClient, query: AccountQuery, read: Read) -> None:
     """Read two pages of an account's transfers, using the first page's cursor to get the second."""
     page = await client.account_transfers(query, read=read)
     if not page.cursor:
@@ -365,4 +386,4 @@ async def _pages(client: AsyncClient, query: AccountQuery, read: Read) -> None:
         # If a failover lost data between the two pages, the cursor is refused. Then read from the first page again.
         if RESTART_ADVICE not in str(error):
             raise
-        await _pages(client, query, read)
+        await _read_two_pages(client, query, read)

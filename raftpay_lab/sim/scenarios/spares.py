@@ -21,14 +21,17 @@ _OUTAGES: Final = ("kill", "wipe", "pause", "partition")
 # The faults that `outages` plans are numbered from here, so that a run's other faults keep their numbers.
 _FIRST_NUMBER: Final = 1000
 # A node's monotonic clock runs at most this many times as fast as the true time.
-_DRIFT: Final = 1.05
+_CLOCK_RATE_MAX: Final = 1.05
 
 
 def draw_layout(seed: int, nodes: int) -> SpareLayout:
+    """Draw whether a cluster with `nodes` voters has a spare, how soon that replaces a voter, and the zones."""
     rng = random.Random(f"spares {seed}")
     if rng.random() >= SHARE:
         return SpareLayout()
+    # Each letter is the zone of one node, in order. The empty pattern gives no node a zone.
     zones = rng.choice(["", "", "abc", "abcd", "aab"]) * nodes
+    # These are the voters, the spare, and a node that may be added later.
     names = [f"n{number}" for number in range(1, nodes + 3)]
     return SpareLayout((names[nodes],), rng.choice([0.6, 1.0, 2.0]), dict(zip(names, zones, strict=False)))
 
@@ -54,31 +57,34 @@ def check_change(
 ) -> None:
     """Check that the new membership `after` changes at most one voter, and keeps at least `configured` voters.
 
-    A spare may replace only a long-silent voter, never during a pause, and never so that a zone gains a majority.
+    A spare may replace only a long-silent voter, and never so that a zone gains a majority. Nor may it do so
+    while an operator has paused automation.
     """
     before = leader.raft.members
     trace = invariants.trace
     if len({*voters(before)} ^ {*voters(after)}) > 1:
         raise trace.violated("one voter changes at a time", f"{voters(before)} become {voters(after)}")
-    # A voter that is demoted because it lost its disk still counts as a voter here, as it votes again once rebuilt.
+    # A voter that is demoted because it lost its disk still counts here (`intended_voters`), as it votes again once it
+    # is refilled. If the demoted voter has kept its disk, only the actual voters count.
     demoted = [name for name in voters(before) if name in after and not after[name].is_voter]
     has_disk = any(before[name].incarnation == after[name].incarnation for name in demoted)
     if len(voters(after) if has_disk else intended_voters(after)) < configured:
         raise trace.violated("never fewer voters than configured", f"{leader.name} leaves {voters(after)}")
     for name, member in after.items():
+        # Check only the members that this change newly marks as replaced by a spare.
         if member.replaced is None or member.replaced == before[name].replaced:
             continue
         invariants.counts.replacements += 1
         what = f"{leader.name} replaces {name} by {member.replaced.by}"
         silent_s = trace.now_s() - leader.heard_s.get(name, 0.0)
-        if silent_s * _DRIFT < layout.replace_after_s:
+        if silent_s * _CLOCK_RATE_MAX < layout.replace_after_s:
             raise trace.violated("a reboot changes nothing", f"{what}, and heard it {silent_s:.2f} s ago")
-        if gained := _majorities(layout, after) - _majorities(layout, before):
+        if gained := _zones_with_majority(layout, after) - _zones_with_majority(layout, before):
             raise trace.violated("no zone gains a majority", f"{what}, in favour of {min(gained)}")
         if pause_of(leader.replica) is not None:
             raise trace.violated("a pause holds back replacements", what)
 
 
-def _majorities(layout: SpareLayout, members: Members) -> set[str]:
+def _zones_with_majority(layout: SpareLayout, members: Members) -> set[str]:
     counts = Counter(layout.zones.get(name, "") for name in intended_voters(members))
     return {zone for zone, count in counts.items() if zone and 2 * count > counts.total()}

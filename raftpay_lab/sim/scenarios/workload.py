@@ -1,7 +1,8 @@
 """Chooses the operations of the simulated payers, and spreads them over the duration of a run.
 
 The mix includes transfers, new accounts, queries, linked chains, and holds that are posted, voided or left to expire.
-clients.py sends the operations.
+clients.py sends the operations. A *program* is a simulated process with one client, and a *payer* is a task in a
+program that runs one operation at a time. A *beat* is a moment at which payers may start operations.
 """
 
 import random
@@ -37,9 +38,10 @@ BATCHES: Final = (2, 4, 40)
 # longest linked chain.
 SPLITTING: Final = 0.12
 PART_EVENTS: Final = 4
+# Those runs also have a distant payer, whose lists have this many transfers and are sent one transfer at a time.
 LIST_PARTS: Final = 8
-# This fraction of the runs that can gather writes have worker processes. All of them make a few payments in a row, with
-# a pause between two such bursts.
+# Of the runs whose leader keeps only one command in flight, and so gathers requests, this fraction has WORKERS extra
+# processes. Every BURST_EVERY_S, each of them makes BURST_PAYMENTS payments in a row.
 WITH_WORKERS: Final = 0.4
 WORKERS: Final = 12
 BURST_PAYMENTS: Final = 4
@@ -68,6 +70,7 @@ class Workload:
     ) -> None:
         self.schedule: SimScheduler = sockets.schedule
         self.rng = rng
+        # The number of operations that have yet to be handed out.
         self.left = requests
         self._spread_s = spread_s
         self.answered = 0
@@ -80,7 +83,7 @@ class Workload:
         self._number = 0
         self._beat_s = rng.choice(BEATS_S)
         # The ids of the holds that were created, and that no payer has tried to post or void yet.
-        self._pendings: list[str] = []
+        self._open_hold_ids: list[str] = []
         self._accounts = [f"a{number}" for number in range(ACCOUNTS)]
         self._queries = QueryGenerator(rng, self._accounts, self.client_history)
         self._admin = admin
@@ -100,12 +103,12 @@ class Workload:
             for number in range(1, PROGRAMS + 1)
         ]
         self._payers = [Payer(program, self) for program in self._programs for _ in range(PAYERS_EACH)]
-        self._restarts = random.Random(rng.getrandbits(64))
+        self._restart_rng = random.Random(rng.getrandbits(64))
 
     @property
     def observers(self) -> list[ChangeReader | BalanceSheetReader]:
-        found: list[ChangeReader | BalanceSheetReader | None] = [self.reader, self.accountant]
-        return [one for one in found if one]
+        readers: list[ChangeReader | BalanceSheetReader | None] = [self.reader, self.accountant]
+        return [reader for reader in readers if reader]
 
     @property
     def is_done(self) -> bool:
@@ -123,7 +126,7 @@ class Workload:
         )
         far.split_lists(1)
         self._programs.append(far)
-        self._payers.append(Payer(far, _Lists(self, self._single, length=LIST_PARTS)))
+        self._payers.append(Payer(far, _Lists(self, self._new_transfer, length=LIST_PARTS)))
 
     def add_workers(self, seed: int, sockets: Sockets, trace: SimTrace) -> None:
         """In some runs, add processes with one payer each, for whose next payments a leader waits (group_commit.py)."""
@@ -141,12 +144,12 @@ class Workload:
                 trace=trace,
             )
             self._programs.append(worker)
-            self._payers.append(Payer(worker, _Bursts(self, self._single)))
+            self._payers.append(Payer(worker, _Bursts(self, self._new_transfer)))
 
     def add_applications(self, seed: int, sockets: Sockets, trace: SimTrace) -> None:
         """In some runs, add application requests and a client that follows the change events."""
-        drawn = ApplicationGenerator(seed, self.client_history)
-        if drawn.are_used:
+        generator = ApplicationGenerator(seed, self.client_history)
+        if generator.are_used:
             rng = random.Random(f"reader {seed}")
             program = ClientProcess(
                 "127.0.0.2:9",
@@ -156,14 +159,14 @@ class Workload:
                 client_history=self.client_history,
                 trace=trace,
             )
-            self._applications = drawn
+            self._applications = generator
             self.reader = ChangeReader(program, trace)
             self._programs.append(program)
 
     def add_cards(self, seed: int) -> None:
         """In some runs, add the requests of a card business."""
-        drawn = CardGenerator(seed)
-        self.cards = drawn if drawn.are_used else None
+        generator = CardGenerator(seed)
+        self.cards = generator if generator.are_used else None
 
     def add_accountant(self, seed: int, sockets: Sockets, trace: SimTrace) -> None:
         """In the runs with card requests, add a client that keeps summing all balances."""
@@ -178,32 +181,34 @@ class Workload:
             self.accountant = BalanceSheetReader(self._programs[-1], trace)
 
     def start(self) -> None:
+        """Open the accounts, start all payers and readers, and schedule the restarts of client processes."""
         first, *others = self._payers
 
         async def open_and_live() -> None:
-            await first.run_to_completion(self._opening())
+            await first.run_to_completion(self._open_accounts())
             await first.live()
 
         self.busy += 1
         first.program.begin(open_and_live)
         for payer in others:
             self.schedule.after(self.rng.uniform(0.3, 1.0), payer.program.begin, payer.live)
-        for one in self.observers:
-            one.program.begin(one.live)
-        rng = self._restarts
+        for observer in self.observers:
+            observer.program.begin(observer.live)
+        rng = self._restart_rng
         for _ in range(rng.choice(RESTARTS)):
             self.schedule.after(rng.uniform(1.0, self._spread_s), self._restart, rng.choice(self._programs))
 
     def _restart(self, program: ClientProcess) -> None:
         program.restart()
-        for one in self.observers:
-            if one.program is program:
-                program.begin(one.live)
+        for observer in self.observers:
+            if observer.program is program:
+                program.begin(observer.live)
         for payer in self._payers:
             if payer.program is program:
                 program.begin(payer.live)
 
     def note_loss(self, program: ClientProcess) -> None:
+        """Restart a program with the successor's addresses, once its client has reported lost payments."""
         if program.nodes is not self.successor_addresses:
             program.nodes = self.successor_addresses
             self.schedule.after(0.0, self._restart, program)
@@ -229,11 +234,12 @@ class Workload:
         """Let an idle payer send one more transfer, to check that the cluster still accepts writes."""
         self.busy += 1
         payer = self._payers[0]
-        payer.program.begin(partial(payer.run_to_completion, ClientOperation([self._single()])))
+        payer.program.begin(partial(payer.run_to_completion, ClientOperation([self._new_transfer()])))
 
     # ---- choosing the operations
 
-    def _opening(self) -> ClientOperation:
+    def _open_accounts(self) -> ClientOperation:
+        """Return the operation that opens the payers' accounts. Every third one has an overdraft limit."""
         flags = [0, 0, AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS]
         accounts = [
             Account(name, "EUR", flags=flags[2], overdraft_limit=400)
@@ -255,36 +261,37 @@ class Workload:
         if (action := self._admin.draw()) is not None:
             return ClientOperation(ask=action)
         for business in (self.cards, self._applications):
-            if business is not None and (operation := business.draw(self._single)) is not None:
+            if business is not None and (operation := business.draw(self._new_transfer)) is not None:
                 return operation
         rng = self.rng
         choice = self.rng.random()
         if choice < 0.20:
             return ClientOperation(ask=self._queries.draw())
         if choice < 0.22:
-            return ClientOperation(accounts=[Account(f"x{self._next_number()}", "EUR")])
+            # Nobody pays with these accounts, so the `alter` fault may corrupt their balances.
+            return ClientOperation(accounts=[Account(f"x{self._next_id()}", "EUR")])
         if choice < 0.72:
-            return ClientOperation([self._single()])
+            return ClientOperation([self._new_transfer()])
         if choice < 0.79:
-            return ClientOperation([self._single() for _ in range(rng.choice(BATCHES))])
+            return ClientOperation([self._new_transfer() for _ in range(rng.choice(BATCHES))])
         if choice < 0.85:
-            chain = [self._single(TransferFlag.LINKED) for _ in range(rng.randint(1, 3))]
-            return ClientOperation([*chain, self._single()])
-        if choice < 0.92 or not self._pendings:
-            pending = self._single(TransferFlag.PENDING, timeout_s=rng.choice([0, 0, 1, 2]))
+            chain = [self._new_transfer(TransferFlag.LINKED) for _ in range(rng.randint(1, 3))]
+            return ClientOperation([*chain, self._new_transfer()])
+        if choice < 0.92 or not self._open_hold_ids:
+            pending = self._new_transfer(TransferFlag.PENDING, timeout_s=rng.choice([0, 0, 1, 2]))
             return ClientOperation([pending], pending=pending.id)
-        target = self._pendings.pop(rng.randrange(len(self._pendings)))
+        target = self._open_hold_ids.pop(rng.randrange(len(self._open_hold_ids)))
         flag = rng.choice([TransferFlag.POST_PENDING, TransferFlag.VOID_PENDING])
-        return ClientOperation([Transfer(self._next_number(), "", "", None, flags=flag, target_id=target)])
+        return ClientOperation([Transfer(self._next_id(), "", "", None, flags=flag, target_id=target)])
 
-    def _next_number(self) -> str:
+    def _next_id(self) -> str:
         self._number += 1
         return f"t{self._number}"
 
-    def _single(self, flags: int = 0, timeout_s: int = 0) -> Transfer:
+    def _new_transfer(self, flags: int = 0, timeout_s: int = 0) -> Transfer:
         debit, credit = self._two_accounts()
         amount = 1 + int(100 * self.rng.random())
-        return Transfer(self._next_number(), debit, credit, amount, flags=flags, timeout_s=timeout_s)
+        return Transfer(self._next_id(), debit, credit, amount, flags=flags, timeout_s=timeout_s)
 
     def _two_accounts(self) -> list[str]:
         """Draw two different accounts. `Random.sample` would take four times as long."""
@@ -296,7 +303,7 @@ class Workload:
         self.answered += 1
         self.busy -= 1
         if operation.pending and is_made:
-            self._pendings.append(operation.pending)
+            self._open_hold_ids.append(operation.pending)
 
 
 class _Lists:

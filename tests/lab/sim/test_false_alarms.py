@@ -107,7 +107,7 @@ def test_a_standby_that_a_logged_pause_holds_back_is_left_to_the_operator(simula
         assert sites.status().following.arming.state == "paused"
         assert not unattended.needs_operator
 
-        unattended._look(on_decided=lambda: pytest.fail("the standby promoted itself during a pause"))
+        unattended._poll(on_decided=lambda: pytest.fail("the standby promoted itself during a pause"))
 
         assert sites.until(lambda: unattended.needs_operator)
 
