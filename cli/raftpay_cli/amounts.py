@@ -97,7 +97,7 @@ def split_currency(text: str) -> tuple[str, str]:
     return " ".join(words[:-1]), notation.currency_code(words[-1])
 
 
-def typed_currency(_context: object, _parameter: object, text: str | None) -> str | None:
+def normalize_currency_argument(_context: object, _parameter: object, text: str | None) -> str | None:
     """Normalize a currency argument, as a click callback: "eur" and "€" become "EUR"."""
     return text and notation.currency_code(text)
 

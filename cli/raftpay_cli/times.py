@@ -6,7 +6,7 @@ from typing import Final
 
 import click
 
-from raftpay.app.periods import Finality, Period, in_range
+from raftpay.app.periods import Finality, Period, clamp_time
 from raftpay.errors import Rejected
 from raftpay.ledger import PeriodLock
 from raftpay.ledger.types import TIME_MAX
@@ -43,7 +43,7 @@ def in_zone(settings: CliSettings, zone: str, *texts: str | None) -> list[str | 
     return [text and with_offset(text, minutes) for text in texts]
 
 
-def printed_notice(lock: PeriodLock, finality: Finality) -> str:
+def finality_notice(lock: PeriodLock, finality: Finality) -> str:
     """Return a sentence that says whether a report's figures can still change.
 
     Return "" for a ledger that does not use accounting periods: none is closed, and its days end at midnight UTC.
@@ -73,7 +73,7 @@ def as_usage_errors(**arguments: str) -> Iterator[None]:
 
 def parse_time_ns(text: str) -> int:
     """Parse a time into nanoseconds of ledger time. A date means the start of that day. Raises BadParameter."""
-    return in_range(_parse_time_range(text, None).start)
+    return clamp_time(_parse_time_range(text, None).start)
 
 
 def parse_period(begin: str | None, end: str | None) -> Period:

@@ -44,8 +44,8 @@ class Period:
         """
         if begin is None and end is None:
             return cls()
-        first = 0 if begin is None else in_range(_parse_time_range(begin, "from").start)
-        last = TIME_MAX if end is None else in_range(_parse_time_range(end, "to").end - 1)
+        first = 0 if begin is None else clamp_time(_parse_time_range(begin, "from").start)
+        last = TIME_MAX if end is None else clamp_time(_parse_time_range(end, "to").end - 1)
         # If only one bound is given, both take its zone.
         given = [text for text in (begin, end) if text]
         return cls(first, last, (zone_of(given[0]), zone_of(given[-1])))
@@ -88,7 +88,7 @@ def as_of(text: str) -> int:
     """Parse the time at which to read a balance. A plain date means the end of that day. Raises Rejected."""
     start, end = _parse_time_range(text, "at")
     # For a date, this is its last nanosecond. For an instant, `start` and `end` are equal, and it is that instant.
-    return in_range(max(start, end - 1))
+    return clamp_time(max(start, end - 1))
 
 
 def sums_as_of(query: BalancesQuery, at: str | None, *, by_value: bool) -> BalancesQuery:
@@ -118,7 +118,7 @@ def _parse_time_range(text: str, name: str) -> TimeRange:
         raise Rejected(f"{name}: {error}", field=name) from error
 
 
-def in_range(time: int) -> int:
+def clamp_time(time: int) -> int:
     """Clamp a time to the range that the ledger supports. No record lies outside that range, so no result changes."""
     return min(max(0, time), TIME_MAX)
 

@@ -226,7 +226,7 @@ class SharedSockets:
         self.leader: str | None = None
         self.rng: Final = Random()
 
-    def offer_idle(self) -> None:
+    def wake_waiting_clients(self) -> None:
         """Wake one waiting client for each node. Call this when a client is no longer in use."""
         for node in self.nodes.values():
             node.wake_one()

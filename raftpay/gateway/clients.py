@@ -156,7 +156,7 @@ class ClientPool:
         if not self._uses[client]:
             del self._uses[client]
             if self._sockets is not None:
-                self._sockets.offer_idle()
+                self._sockets.wake_waiting_clients()
             if client in self._dropped:
                 self._close_when_unused(client)
 

@@ -7,7 +7,7 @@ may be missing, so that the caller knows which of its payments to check.
 from raftpay.client.record_client import RecordClient
 from raftpay.errors import ClientError
 from raftpay.gateway.problems import Problem
-from raftpay.protocol.recovery import first_concerning
+from raftpay.protocol.recovery import earliest_loss_time
 from raftpay.protocol.status import NodeStatus
 from raftpay.times import timestamp_of
 
@@ -34,5 +34,5 @@ async def add_loss_time(refused: Problem, reader: RecordClient, lineage: int | N
     except ClientError:
         # The refusal is valid without the time of the loss, so a failed lookup must not replace it with another error.
         return
-    if (time := first_concerning(status.losses, lineage)) is not None:
+    if (time := earliest_loss_time(status.losses, lineage)) is not None:
         refused.lost_after = timestamp_of(time)

@@ -98,15 +98,15 @@ class Lineages(Struct, frozen=True):
         """Return only the current lineage, for readers that cannot rewind."""
         return Lineages(self._oldest_first[-1])
 
-    def loss_after(self, cursor: str) -> Loss | None:
+    def loss_that_ended_lineage(self, cursor: str) -> Loss | None:
         """Return the data loss that ended the cursor's lineage, or None if that lineage is current or unknown."""
         ended_lineages = self._oldest_first[:-1]
         loss_by_lineage = dict(zip(ended_lineages, self.losses, strict=True))
         return loss_by_lineage.get(lineage_of(cursor))
 
-    def loss_of(self, cursor: str) -> Loss | None:
+    def loss_that_dropped(self, cursor: str) -> Loss | None:
         """Return the data loss that destroyed the cursor's event, or None if the event survived."""
-        loss = self.loss_after(cursor)
+        loss = self.loss_that_ended_lineage(cursor)
         return loss if loss is not None and order_of(cursor) > order_of(loss.rewind_to) else None
 
     @property

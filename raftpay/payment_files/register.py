@@ -300,7 +300,7 @@ def _line_ids(run: FileRun) -> Iterator[str]:
     return (f"{run.prefix}:{line}" for line in range(2, run.lines + 1))
 
 
-def run_record(payment_id: str) -> str:
+def run_record_id_of(payment_id: str) -> str:
     """Return the id of the record of the run that generated `payment_id`. For any other id, it is meaningless."""
     return _RUN + payment_id.rpartition(":")[0]
 
@@ -315,7 +315,7 @@ def is_run(record: TransferRecord) -> bool:
     return record.id.startswith(_RUN) and record.debit_account == FILES
 
 
-def is_turn(record: TransferRecord) -> bool:
+def is_list_entry(record: TransferRecord) -> bool:
     """Return whether a record is only an entry in the list of one day's or one --run name's runs.
 
     After a restore, another run may take the id of such an entry, so `reconcile` does not count that as a conflict.

@@ -94,7 +94,7 @@ class LossInfo(Struct, frozen=True):
         return self.state in ("reconciled", "waived")
 
 
-def first_concerning(losses: Sequence[LossInfo], lineage: int | None) -> int | None:
+def earliest_loss_time(losses: Sequence[LossInfo], lineage: int | None) -> int | None:
     """Return the time after which a caller's payments may be missing, or None if the ledger has had no loss.
 
     `losses` are oldest first. Open losses and the latest loss count for every caller. `lineage` is the last lineage

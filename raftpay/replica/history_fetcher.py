@@ -170,7 +170,7 @@ class HistoryFetcher:
         # Each of these is called when the history has become complete.
         self.on_complete: list[Callable[[], None]] = []
         # The latest wait for history that held up the next log entry. `Replica` sets this before it calls `wait`.
-        self.applying_waits: HistoryWait | None = None
+        self.next_entry_wait: HistoryWait | None = None
         # The function that lets the node apply entries again, or None if no entry is waiting.
         self._resume_applying: Callable[[], None] | None = None
         # The segments that requests have asked for, as an ordered set with the earliest first.
@@ -261,7 +261,7 @@ class HistoryFetcher:
     # ---- waiting
 
     def wait(self, wait: HistoryWait, then: Callable[[], None]) -> None:
-        """Make the wait's segments urgent. If it is `applying_waits`, call `then` once one of them has arrived.
+        """Make the wait's segments urgent. If it is `next_entry_wait`, call `then` once one of them has arrived.
 
         Any other wait belongs to a request, which must not wait. Its `then` is called in the next iteration of the
         event loop, with `wait.error` set if all its segments are still missing.
@@ -270,7 +270,7 @@ class HistoryFetcher:
         while len(self._wanted) > _WANTED_MAX:
             earliest = next(iter(self._wanted))
             del self._wanted[earliest]
-        if wait is self.applying_waits:
+        if wait is self.next_entry_wait:
             self._resume_applying = then
             self._raft.history.is_holding_up_log = True
             self._loop.call_soon(self._resume_if_arrived)
@@ -287,15 +287,15 @@ class HistoryFetcher:
         return all(number in self._archive.sealed.missing for number in wait.segments)
 
     def _resume_if_arrived(self) -> None:
-        if self.applying_waits is not None and not self._are_all_missing(self.applying_waits):
+        if self.next_entry_wait is not None and not self._are_all_missing(self.next_entry_wait):
             self._end_wait()
 
     def _end_wait(self) -> None:
         resume = self._resume_applying
         self._resume_applying = None
         if resume is not None:
-            assert self.applying_waits is not None
-            self.applying_waits.is_over = True
+            assert self.next_entry_wait is not None
+            self.next_entry_wait.is_over = True
             self._raft.history.is_holding_up_log = False
             resume()
 
@@ -308,7 +308,7 @@ class HistoryFetcher:
         return self._failures.may_try(number, self._loop.time())
 
     def _next_urgent(self) -> int | None:
-        for_next_entry = self.applying_waits.segments if self.applying_waits is not None else []
+        for_next_entry = self.next_entry_wait.segments if self.next_entry_wait is not None else []
         candidates = filter(self._may_download, [*for_next_entry, *self._wanted])
         return next(candidates, None)
 

@@ -148,7 +148,7 @@ async def test_a_node_that_has_left_a_target_withdraws_its_lease_once_that_is_mo
         cluster.config = replace(cluster.config, backup=None)
 
         await cluster.start(leader.name)
-        (worker,) = cluster.nodes[leader.name]._leaving
+        (worker,) = cluster.nodes[leader.name]._lease_withdrawals
         await until(lambda: "Is it mounted?" in worker.problem)
         assert target.as_uri() in noted.read_text()
         volume.replace(target)

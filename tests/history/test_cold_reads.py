@@ -98,7 +98,7 @@ def command(*transfers):
     ids=["random ids", "a retry", "a refund", "30 refunds"],
 )
 def test_the_reads_of_a_write_go_out_together(ledger, disk, transfers, reads_min, round_trips_max):
-    run_jobs(ledger.rehearse(command(*transfers)))
+    run_jobs(ledger.dry_run_reads(command(*transfers)))
 
     assert disk.reads >= reads_min
     assert disk.round_trips <= round_trips_max

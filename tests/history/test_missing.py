@@ -116,7 +116,7 @@ def test_with_missing_segments_a_ledger_answers_as_the_model_does_and_a_rehearsa
         """Rehearse each request alone, as a leader does before it knows which ones will share a command."""
         history.forget()
         for request in decoded[-1].requests:
-            run_slices(ledger.rehearse(Command(1, [request])))
+            run_slices(ledger.dry_run_reads(Command(1, [request])))
         for step in prepare(ledger, command):
             assert not isinstance(step, HistoryWait), "the leader would have logged a command that stalls"
             yield step

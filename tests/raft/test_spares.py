@@ -391,7 +391,7 @@ def _at_once(right, members, *, old, new, why=None):
 
 _IN_ORDER = test_the_spare_votes_first_and_the_dead_voter_stays_a_member
 WITHOUT = {
-    "the time": (Returns(SparePolicy._is_gone, value=True), test_a_rolling_reboot_changes_nothing),
+    "the time": (Returns(SparePolicy._is_silent_long_enough, value=True), test_a_rolling_reboot_changes_nothing),
     "of this term": (
         Around(SparePolicy.plan_replacement, _since_the_start),
         test_a_new_leader_restarts_the_wait_before_a_spare_replaces_a_voter,

@@ -91,10 +91,10 @@ def test_the_next_entry_waits_for_its_history_and_a_request_is_refused_at_once(n
     fetcher = partial.fetcher
     node.objects.clear()
     ended = []
-    fetcher.applying_waits = HistoryWait([0])
+    fetcher.next_entry_wait = HistoryWait([0])
     request = HistoryWait([0])
 
-    fetcher.wait(fetcher.applying_waits, lambda: ended.append("entry"))
+    fetcher.wait(fetcher.next_entry_wait, lambda: ended.append("entry"))
     fetcher.wait(request, lambda: ended.append("request"))
     node.run_s(1)
 
@@ -108,7 +108,7 @@ def test_the_next_entry_waits_for_its_history_and_a_request_is_refused_at_once(n
     node.run_s(1)
 
     assert ended == ["request", "entry"]
-    assert fetcher.applying_waits.is_over is True
+    assert fetcher.next_entry_wait.is_over is True
     assert fetcher.read_refusal() == ""
 
 
@@ -176,14 +176,14 @@ def test_a_snapshot_ends_the_wait_of_the_entry_that_it_replaces(node, partial):
     node.objects.clear()
     assert node.raft.history.is_partial is True
     assert node.raft.history.needed_index == node.raft.snapshot_index
-    fetcher.applying_waits = HistoryWait([0])
-    fetcher.wait(fetcher.applying_waits, nothing)
+    fetcher.next_entry_wait = HistoryWait([0])
+    fetcher.wait(fetcher.next_entry_wait, nothing)
     node.raft.leader_commit_index = 99
 
     fetcher.note_snapshot_loaded()
     node.run_s(1)
 
-    assert fetcher.applying_waits.is_over is True
+    assert fetcher.next_entry_wait.is_over is True
     assert node.raft.history.needed_index == 99
 
 

@@ -107,9 +107,9 @@ def test_an_entry_waits_only_for_its_own_segment_and_the_end_is_announced_once(n
     fetcher = partial.fetcher
     progress = []
     fetcher.on_complete.append(lambda: progress.append(fetcher.info))
-    fetcher.applying_waits = HistoryWait([3])
+    fetcher.next_entry_wait = HistoryWait([3])
 
-    fetcher.wait(fetcher.applying_waits, lambda: progress.append(fetcher.info))
+    fetcher.wait(fetcher.next_entry_wait, lambda: progress.append(fetcher.info))
     node.run_s(5)
 
     assert progress == [HistoryInfo(segments=4, missing=3, source="the backup"), None]
@@ -118,7 +118,7 @@ def test_an_entry_waits_only_for_its_own_segment_and_the_end_is_announced_once(n
 
 def test_nothing_waits_for_a_segment_that_has_just_arrived(node, partial):
     run_steps(partial.archive.fill(3, partial.source.files))
-    entry = partial.fetcher.applying_waits = HistoryWait([3])
+    entry = partial.fetcher.next_entry_wait = HistoryWait([3])
     request = HistoryWait([3])
 
     partial.fetcher.wait(entry, nothing)

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay.ledger import Command, Ledger
-from raftpay.protocol.recovery import first_concerning
+from raftpay.protocol.recovery import earliest_loss_time
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.losses import closing_event, losses_of, skipping_event, with_skipped
 
@@ -66,4 +66,4 @@ def test_closing_and_skipping_concern_only_their_own_loss():
 def test_a_caller_is_told_the_first_loss_that_is_open_or_that_it_has_not_seen(first_state, lineage, time):
     first, second = losses_of(history("failover", "failover"), {})
 
-    assert first_concerning([replace(first, state=first_state), second], lineage) == time
+    assert earliest_loss_time([replace(first, state=first_state), second], lineage) == time

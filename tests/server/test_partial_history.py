@@ -232,7 +232,7 @@ async def test_a_local_cluster_wipes_no_node_before_the_others_have_all_history(
                 await asyncio.to_thread(local.wipe, name)
 
         refill.give_back()
-        assert len(await asyncio.to_thread(local._other_copies, [name], 2)) == 2, "it waits for the history"
+        assert len(await asyncio.to_thread(local._voters_with_whole_ledger, [name], 2)) == 2, "it waits for the history"
 
 
 async def test_the_last_copy_of_history_is_neither_removed_nor_rebuilt(run_cluster):

@@ -104,11 +104,11 @@ def _warn_of_earlier_ledgers(settings: CliSettings, backup: BackupConfig) -> Non
 def _earlier_ledgers(settings: CliSettings, backup: BackupConfig) -> list[str]:
     """Return a warning for each ledger in the backup target that has this cluster's id, but another bootstrap id."""
     from raftpay.backup.repository import open_backups  # noqa: PLC0415 - needs the server's packages
-    from raftpay_cli.recovery.backup import other_ledgers  # noqa: PLC0415
+    from raftpay_cli.recovery.backup import other_ledger_warnings  # noqa: PLC0415
 
     # Without credentials, the S3 client would search for a cloud's metadata service.
     if backup.target.startswith("s3:") and not any(name.startswith(_S3_CREDENTIALS) for name in os.environ):
         raise ConfigError("no variable here has credentials for S3")
     histories = open_backups(backup.target, backup.key).histories(settings.cluster().cluster_id, is_whole=False)
     new_ids = {node.status.founding_id for node in settings.view(timeout_s=TIMEOUT_S).nodes if node.status is not None}
-    return list(other_ledgers(histories, new_ids))
+    return list(other_ledger_warnings(histories, new_ids))

@@ -21,7 +21,13 @@ from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
 from raftpay.ledger.records import AccountRecord, AccountsQuery
 from raftpay.ledger.types import AccountFlag, OperatorAction
 from raftpay.money.units import FIXED, check_agree
-from raftpay_cli.amounts import MINOR_HELP, format_amount, format_money, parse_account_amount, typed_currency
+from raftpay_cli.amounts import (
+    MINOR_HELP,
+    format_amount,
+    format_money,
+    normalize_currency_argument,
+    parse_account_amount,
+)
 from raftpay_cli.command import CliGroup, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger_client import (
@@ -58,7 +64,7 @@ account.add_command(close)
 
 @account.command()
 @click.argument("account_id", metavar="ID")
-@click.argument("currency", callback=typed_currency)
+@click.argument("currency", callback=normalize_currency_argument)
 @click.option("--code", type=click.IntRange(0, 65535), default=0, help="Your own category, 0 to 65535.")
 @click.option("--reference", default="", help="Free text, up to 140 characters.")
 @metadata_option()
@@ -120,7 +126,7 @@ def show_account(settings: CliSettings, account_id: str) -> int:
 
 @account.command("list")
 @click.option("--prefix", default="", metavar="TEXT", help="Only ids that start with this.")
-@click.option("--currency", callback=typed_currency, help="Only accounts in this currency.")
+@click.option("--currency", callback=normalize_currency_argument, help="Only accounts in this currency.")
 @click.option("--status", type=click.Choice(["open", "frozen", "closed"]), help="Only accounts with this status.")
 @click.option("--reference", metavar="TEXT", help="Only accounts with exactly this reference.")
 @metadata_option(SEARCH_HELP)

@@ -24,7 +24,7 @@ from raftpay.ledger.types import TIME_MAX
 from raftpay_cli.command import CliCommand, parse_bootstrap_id, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, format_time, key_value_table, say
-from raftpay_cli.recovery.backup import identity_option, other_ledgers, report_damage
+from raftpay_cli.recovery.backup import identity_option, other_ledger_warnings, report_damage
 from raftpay_cli.settings import CliSettings
 from raftpay_cli.times import parse_period_end
 
@@ -163,7 +163,7 @@ def _open_backup(
     history = backups.history(cluster_id, bootstrap_id, is_whole=False)
     report_damage(backups)
     cluster_histories = [other for other in histories if other.cluster_id == cluster_id]
-    for warning in other_ledgers(cluster_histories, {history.bootstrap_id}):
+    for warning in other_ledger_warnings(cluster_histories, {history.bootstrap_id}):
         say(warning)
     say(f"Rebuilding the ledger of {cluster_id} up to entry {history.end:,}")
     return backup_source(backups, history, say)

@@ -20,7 +20,7 @@ from raftpay.client import Client
 from raftpay.errors import ConfigError
 from raftpay.ledger import PeriodLock
 from raftpay.money.units import setting_of
-from raftpay_cli.amounts import typed_currency
+from raftpay_cli.amounts import normalize_currency_argument
 from raftpay_cli.command import CliGroup, pass_settings, warn
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger_client import open_client
@@ -35,7 +35,7 @@ def unit() -> None:
 
 
 @unit.command("set")
-@click.argument("code", callback=typed_currency)
+@click.argument("code", callback=normalize_currency_argument)
 @click.argument("decimals", type=click.IntRange(0, money.EXPONENT_MAX))
 @click.option("--in-use", is_flag=True, help="Record the decimals although CODE already has accounts.")
 @pass_settings

@@ -38,10 +38,10 @@ from raftpay_cli.streams import printable, write_error_of
 from raftpay_cli.times import (
     as_usage_errors,
     by_option,
+    finality_notice,
     in_zone,
     parse_period,
     period_options,
-    printed_notice,
     zone_option,
 )
 
@@ -92,7 +92,7 @@ def balances(
     with open_client(settings, follows_switch=True) as client:
         lock = client.period()
         finality = sums_finality(lock, query)
-        notice = printed_notice(lock, finality)
+        notice = finality_notice(lock, finality)
         if form == "csv":
             has_accounts = _emit_balances_csv(client.iter_balance_pages(query))
             if notice and not finality.is_final:
@@ -218,7 +218,7 @@ def statement(
 
 def _write_notice(lock: PeriodLock, finality: Finality, form: str) -> None:
     """Say whether the statement is final. In a format for programs, only warn on stderr if it is not."""
-    notice = printed_notice(lock, finality)
+    notice = finality_notice(lock, finality)
     if not notice:
         return
     if form == "text":

@@ -12,7 +12,7 @@ import msgspec
 
 from raftpay.errors import Rejected
 from raftpay.protocol import EpochInfo, NodeStatus, Opening
-from raftpay.protocol.recovery import first_concerning
+from raftpay.protocol.recovery import earliest_loss_time
 from raftpay_cli.command import CliCommand, parse_bootstrap_id, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger_client import open_client
@@ -151,7 +151,7 @@ def _admission_warning(epoch: EpochInfo, status: NodeStatus) -> str:
         return "This is a test copy: gateways that are connected to it will accept payments that are not real."
     # Take the time of the earliest open loss, or else of the latest loss. The epoch's own time is only a fallback,
     # because it is too late if another recovery or a switchover has followed the loss.
-    since = first_concerning(status.losses, None)
+    since = earliest_loss_time(status.losses, None)
     if since is None:
         since = epoch.time
     return (

@@ -180,7 +180,7 @@ class RowHistory:
         """Read all that applying a command needs from disk. Return None if that is certainly nothing.
 
         This is the only function that decides what a command needs. `prefetch` installs its result, `keep_rows` keeps
-        it for later, and `Ledger.rehearse` discards it. It changes nothing, so commands may be applied while it is
+        it for later, and `Ledger.dry_run_reads` discards it. It changes nothing, so commands may be applied while it is
         suspended, but then its totals and statuses can be out of date.
         """
         ids, refunded_ids, reversed_ids = named
@@ -304,7 +304,7 @@ class RowHistory:
         self._kept_totals = {row: totals.get(row) for row in rows}
         self._kept_end = end
 
-    def is_at_hand(self, target_id: str) -> bool:
+    def is_target_in_memory(self, target_id: str) -> bool:
         """Return whether a transfer that targets `target_id` can be applied without reading the target from disk.
 
         That is so if the target's newest row is in memory. The exception is a hold that has ended and whose block has
@@ -323,7 +323,7 @@ class RowHistory:
         `ids_to_prefetch`, returns a subset of these ids.
         """
         events = transfers_in(command.requests)
-        targets = [id_ for id_ in map(_target_id_of, events) if id_ and not self.is_at_hand(id_)]
+        targets = [id_ for id_ in map(_target_id_of, events) if id_ and not self.is_target_in_memory(id_)]
         # A ReplaySteps request contains other requests. All their targets count, even those that are at hand.
         steps = [step for request in command.requests if isinstance(request, ReplaySteps) for step in request.steps]
         replayed = [step.request for step in steps]

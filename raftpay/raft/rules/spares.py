@@ -162,7 +162,7 @@ class SparePolicy:
             return f"No spare can replace {failed}: {reasons}"
         # Prefer the spare whose zone has the fewest voters.
         spare = min(fit_spares, key=lambda name: self._count_in_zone_of(name, others))
-        if not self._is_gone(failed):
+        if not self._is_silent_long_enough(failed):
             return f"The spare {spare} replaces {failed} in {self._replace_after_s - self._silent_s[failed]:.0f} s"
         if not all(map(self._has_just_answered, [spare, *others])):
             return f"The spare {spare} replaces {failed} as soon as it and all other voters answer"
@@ -173,7 +173,7 @@ class SparePolicy:
         why = Replaced(by=spare, time_ns=self._clocks.agreed_ns or self._clocks.wall_ns(), evidence=evidence)
         return with_replacement_begun(members, old=failed, new=spare, why=why)
 
-    def _is_gone(self, name: str) -> bool:
+    def _is_silent_long_enough(self, name: str) -> bool:
         """Return whether the voter has been silent for long enough to be replaced (rule 1)."""
         return self._silent_s[name] >= self._replace_after_s
 

@@ -62,7 +62,7 @@ class QueuedWrite(Struct, eq=False):
     arrived_s: float = 0.0
     # The ids of the transfers that the write settles or reverses, and that were in memory when it passed
     # history_gate.py. They are checked again before the write is logged.
-    targets_at_hand: Sequence[str] = ()
+    targets_in_memory: Sequence[str] = ()
 
     def command_alone(self) -> bytes:
         """Return a command with only this request and an arbitrary time, to find out which rows it needs."""

@@ -63,7 +63,7 @@ def _position(ledger: Ledger, after: str, lineages: Lineages) -> LedgerPosition 
     if after in ("start", "end"):
         return ledger.changes.start if after == "start" else ledger.changes.end
     position = try_position(after)
-    if position is None or not lineages.knows(after) or lineages.loss_of(after):
+    if position is None or not lineages.knows(after) or lineages.loss_that_dropped(after):
         return None
     return position if ledger.changes.has(position) else None
 
@@ -142,7 +142,7 @@ def _cursor_error(
     valid = _valid_lineages(lineages, request)
     # In a lineage that this reader may use, only a lost event makes a cursor invalid. In any other, the loss that ended
     # that lineage does.
-    loss = lineages.loss_of(after) if valid.knows(after) else lineages.loss_after(after)
+    loss = lineages.loss_that_dropped(after) if valid.knows(after) else lineages.loss_that_ended_lineage(after)
     if loss is not None:
         if loss not in _reported_losses(lineages, epoch, bootstrap_id):
             return NotCommitted(_UNOPENED)

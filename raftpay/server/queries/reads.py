@@ -99,7 +99,7 @@ class LinearizableReads:
                 if self._is_lone_reader and not call.connection.sent_several:
                     self._begin_round()
                 else:
-                    self._start_round()
+                    self._begin_round_soon()
                 if ahead is not None and self._scheduler.count == 1:
                     self._scheduler.add(call, ahead)
 
@@ -117,7 +117,7 @@ class LinearizableReads:
         self.submit_local(query)
         # Confirm the state again before it gets too old, so that a steady stream of these reads never has to wait.
         if age_s > age_max_s / 2 and self._round is None:
-            self._start_round()
+            self._begin_round_soon()
 
     def _run(self, queries: list[PendingQuery]) -> None:
         for query in queries:
@@ -150,7 +150,7 @@ class LinearizableReads:
         self._scheduler.close()
         self._balances.close()
 
-    def _start_round(self) -> None:
+    def _begin_round_soon(self) -> None:
         """Begin a round in the next iteration of the event loop, so that reads that arrive together share it."""
         self._round = self._loop.call_soon(self._begin_round)
 

@@ -2,7 +2,7 @@
 
 History is stored in files called segments. A node that was refilled or restored may still be fetching some of them, and
 its archive is then *partial*. Entries are applied in order, so an entry that waited for a segment would stall every
-payment behind it. Instead, each write first gets a dry run of its reads (`Ledger.rehearse`). A write that needs a
+payment behind it. Instead, each write first gets a dry run of its reads (`Ledger.dry_run_reads`). A write that needs a
 missing segment is refused as not executed, and its ids stay unused. That segment is fetched next, for the retry.
 
 The result of a dry run stays valid, with one exception. The capture of an old hold needs no history while the hold is
@@ -30,15 +30,15 @@ class HistoryGate:
     def check(self, write: QueuedWrite) -> Slices[None]:
         """Raise HistoryMissingError if the write needs history that this node lacks."""
         command = decode_command(write.command_alone())
-        write.targets_at_hand = self._ledger.targets_at_hand(command)
-        yield from self._ledger.rehearse(command)
+        write.targets_in_memory = self._ledger.targets_in_memory(command)
+        yield from self._ledger.dry_run_reads(command)
 
     def needs_second_check(self, writes: Iterable[QueuedWrite]) -> bool:
         """Return whether one of the writes must not be logged while a command is in flight."""
-        return self._archive.is_partial and any(write.targets_at_hand for write in writes)
+        return self._archive.is_partial and any(write.targets_in_memory for write in writes)
 
     def passes_second_check(self, write: QueuedWrite) -> bool:
         """Return whether each hold or payment that the write targets, and that was at hand in `check`, still is."""
         if not self._archive.is_partial:
             return True
-        return all(self._ledger.is_at_hand(target_id) for target_id in write.targets_at_hand)
+        return all(self._ledger.is_target_in_memory(target_id) for target_id in write.targets_in_memory)

@@ -71,7 +71,7 @@ class WatchedFetcher(HistoryFetcher):
     def wait(self, wait: HistoryWait, then: Callable[[], None]) -> None:
         """Count that a log entry or a request has to wait for a segment."""
         counts = self._invariants.counts
-        if wait is self.applying_waits:
+        if wait is self.next_entry_wait:
             counts.entries_awaiting_history += 1
         else:
             counts.requests_awaiting_history += 1

@@ -37,7 +37,7 @@ def join_round(reads: LinearizableReads, query: PendingQuery, ahead: object = No
     if reads._try_admit(query.call):
         (reads._waiting if reads._round is None else reads._served).append(query)
         if reads._round is None:
-            reads._start_round()
+            reads._begin_round_soon()
 
 
 def add_through_stock(add: Callable[..., int], engine: Engine, entry: bytes, done: ProposalDone) -> int:

@@ -30,8 +30,8 @@ def count_unsynced(replication: Replication) -> int:
     return replication._membership.reached_by_majority(replication._log.journal.last_index, matches)
 
 
-def count_old_replies(try_count_reply: Callable[..., bool], elections: Elections, peer: str, term: int) -> bool:
-    return try_count_reply(elections, peer, max(term, elections._state.term))
+def count_old_replies(try_accept_reply: Callable[..., bool], elections: Elections, peer: str, term: int) -> bool:
+    return try_accept_reply(elections, peer, max(term, elections._state.term))
 
 
 def ignore_full_disk(add: Callable[..., None], *arguments: object) -> None:
@@ -98,7 +98,7 @@ MUTANTS: Final = (
         "reply-terms",
         "S2",
         "an acknowledgement that was given to another term counts in this one",
-        (Around(Elections.try_count_reply, count_old_replies),),
+        (Around(Elections.try_accept_reply, count_old_replies),),
         nodes=5,
         faults=("exile",),
         first=12,

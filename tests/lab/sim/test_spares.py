@@ -109,7 +109,10 @@ def _demoted_first(listed, *, old, new, why=None):
 
 
 WITHOUT = {
-    "a reboot changes nothing": (Returns(SparePolicy._is_gone, value=True), test_a_rolling_reboot_changes_nothing),
+    "a reboot changes nothing": (
+        Returns(SparePolicy._is_silent_long_enough, value=True),
+        test_a_rolling_reboot_changes_nothing,
+    ),
     "no zone gains": (Returns(SparePolicy._gives_majority, value=False), test_a_spare_in_the_wrong_zone_stays_a_spare),
     "a pause holds": (
         Returns(ServerRaftHost.is_automation_paused, value=False),
