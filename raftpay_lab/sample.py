@@ -29,10 +29,11 @@ from raftpay.payment_files.iso20022.message import PAYMENTS_MAX
 from raftpay.times import MONTHS
 
 # A pain.001 message groups its payments by debtor. To limit memory, only this many payments are grouped at a time.
-_GROUPED: Final = 50_000
+_GROUPED_MAX: Final = 50_000
 # The message's date is fixed, so that the same seed gives the same bytes.
 _DAY: Final = "2026-01-02"
 
+# Each row has the cells of PAYMENT_COLUMNS.
 PaymentRows = Iterator[tuple[str, ...]]
 
 
@@ -41,26 +42,26 @@ def pain001_pieces(message_id: str, rows: Callable[[], PaymentRows]) -> Iterator
 
     `rows` returns the payments. It is called twice, because the message's header contains their count and sum.
     """
-    payments = 0
+    payment_count = 0
     total = Decimal()
     for _id, _debtor, _creditor, amount, *_ in rows():
-        payments += 1
+        payment_count += 1
         total += Decimal(amount)
     yield (
         f"{values.document_start('pain.001.001.09')}<CstmrCdtTrfInitn>\n"
-        f"<GrpHdr><MsgId>{message_id}</MsgId><CreDtTm>{_DAY}T09:00:00Z</CreDtTm><NbOfTxs>{payments}</NbOfTxs>"
+        f"<GrpHdr><MsgId>{message_id}</MsgId><CreDtTm>{_DAY}T09:00:00Z</CreDtTm><NbOfTxs>{payment_count}</NbOfTxs>"
         f"<CtrlSum>{total:f}</CtrlSum><InitgPty><Nm>Sample town</Nm></InitgPty></GrpHdr>\n"
     )
-    left = rows()
-    numbers = count(1)
-    while some := list(islice(left, _GROUPED)):
+    remaining_rows = rows()
+    block_numbers = count(1)
+    while chunk := list(islice(remaining_rows, _GROUPED_MAX)):
         blocks = defaultdict[str, list[tuple[str, ...]]](list)
-        for row in some:
+        for row in chunk:
             _id, debtor, *_ = row
             blocks[debtor].append(row)
         for debtor, block in blocks.items():
             yield (
-                f"<PmtInf><PmtInfId>block-{next(numbers)}</PmtInfId><PmtMtd>TRF</PmtMtd>"
+                f"<PmtInf><PmtInfId>block-{next(block_numbers)}</PmtInfId><PmtMtd>TRF</PmtMtd>"
                 f"<ReqdExctnDt><Dt>{_DAY}</Dt></ReqdExctnDt><Dbtr/><DbtrAcct>{values.account_id(debtor)}</DbtrAcct>"
                 f"<DbtrAgt><FinInstnId/></DbtrAgt>\n{''.join(map(_pain001_payment, block))}</PmtInf>\n"
             )
@@ -173,11 +174,11 @@ def write_sample(folder: Path, options: SampleOptions | None = None) -> SamplePa
     try:
         folder.mkdir(parents=True, exist_ok=True)
         try:
-            _write(accounts_draft, ACCOUNT_COLUMNS, town.account_rows())
+            _write_csv(accounts_draft, ACCOUNT_COLUMNS, town.account_rows())
             if options.is_iso:
-                _write_order(payments_draft, options)
+                _write_pain001(payments_draft, options)
             else:
-                _write(payments_draft, PAYMENT_COLUMNS, town.payment_rows())
+                _write_csv(payments_draft, PAYMENT_COLUMNS, town.payment_rows())
             for draft, path in zip(drafts, sample, strict=True):
                 if path.exists() and not filecmp.cmp(draft, path, shallow=False):
                     raise ConfigError(f"{path} exists with other content and is kept: name another folder")
@@ -191,14 +192,14 @@ def write_sample(folder: Path, options: SampleOptions | None = None) -> SamplePa
     return sample
 
 
-def _write(path: Path, columns: tuple[str, ...], rows: Iterator[tuple[str, ...]]) -> None:
+def _write_csv(path: Path, columns: tuple[str, ...], rows: Iterator[tuple[str, ...]]) -> None:
     with path.open("w", encoding="utf-8", newline="") as file:
         writer = csv.writer(file, lineterminator="\n")
         writer.writerow(columns)
         writer.writerows(rows)
 
 
-def _write_order(path: Path, options: SampleOptions) -> None:
+def _write_pain001(path: Path, options: SampleOptions) -> None:
     message_id = "sample-" + digest(f"{options.accounts} {options.payments} {options.seed} {options.flawed}")[:12]
     with path.open("w", encoding="utf-8", newline="") as file:
         file.writelines(pain001_pieces(message_id, lambda: SampleTown(options).payment_rows()))
@@ -219,7 +220,7 @@ class SampleTown:
         # Parallel arrays with each account's kind, its id and, for a person, the minor units left to spend.
         self._kinds = bytearray()
         self._ids: list[str] = []
-        self._left = array("q")
+        self._spendable = array("q")
         self._groups: list[_MarketAccounts] = []
         self._create_accounts()
 
@@ -233,31 +234,33 @@ class SampleTown:
                 members[kind].append(number)
                 self._kinds.append(kind)
                 self._ids.append(_iban(market.country, rng.randrange(10**18)))
-                self._left.append(self._limit(market) if kind == PERSON else 0)
+                self._spendable.append(self._overdraft_limit(market) if kind == PERSON else 0)
             self._groups.append(_MarketAccounts(market, members))
             first += account_count
 
     def _market_counts(self) -> list[int]:
         """Return the number of accounts for each currency. Each currency gets at least one account of every kind."""
-        least = ACCOUNTS_MIN // len(_MARKETS)
-        free = self._options.accounts - ACCOUNTS_MIN
-        counts = [least + free * market.share // 100 for market in _MARKETS]
+        minimum = ACCOUNTS_MIN // len(_MARKETS)
+        remaining = self._options.accounts - ACCOUNTS_MIN
+        counts = [minimum + remaining * market.share // 100 for market in _MARKETS]
+        # The first currency also gets the accounts that rounding has left over.
         counts[0] += self._options.accounts - sum(counts)
         return counts
 
-    def _limit(self, market: Market) -> int:
+    def _overdraft_limit(self, market: Market) -> int:
         """Return an overdraft limit, in whole hundreds, that covers one person's share of the payments."""
-        each = 1 + self._options.payments // self._options.accounts
-        return 100 * market.unit * (20 + 3 * each)
+        payments_per_account = 1 + self._options.payments // self._options.accounts
+        return 100 * market.unit * (20 + 3 * payments_per_account)
 
     def account_rows(self) -> Iterator[tuple[str, ...]]:
+        """Yield a CSV row for each account. Only people have an overdraft limit."""
         rng = random.Random(f"{self._options.seed} names")
         for market, members in self._groups:
             for number in sorted(number for kind in members.values() for number in kind):
                 kind = self._kinds[number]
-                limit = money.format(self._limit(market), market.currency) if kind == PERSON else ""
+                limit = money.format(self._overdraft_limit(market), market.currency) if kind == PERSON else ""
                 flag = _OVERDRAFT_FLAG if kind == PERSON else ""
-                yield self._ids[number], market.currency, str(kind), _name(rng, kind), flag, limit
+                yield self._ids[number], market.currency, str(kind), _owner_name(rng, kind), flag, limit
 
     def payment_rows(self) -> Iterator[tuple[str, ...]]:
         """Yield a CSV row for each payment. Call this only once, because it uses up the people's overdraft limits."""
@@ -267,19 +270,23 @@ class SampleTown:
         for number in range(options.payments):
             group = rng.choices(self._groups, weights)[0]
             row = self._payment(rng, group, f"pay-{options.seed}-{number + 1:09d}")
-            # Spread the flawed payments evenly: this one is flawed if it raises their due number to the next whole one.
+            # Spread the flawed payments evenly. Of the first n payments, n * flawed // payments are flawed, so a
+            # payment is flawed if it makes that number rise.
             is_flawed = (number + 1) * options.flawed // options.payments > number * options.flawed // options.payments
             # An ISO 20022 file never gets fault 0, a malformed amount, because the whole message would then be refused.
             fault = 1 + number % 3 if options.is_iso else number % 4
-            yield _flawed(row, fault) if is_flawed else row
+            yield _with_flaw(row, fault) if is_flawed else row
 
     def _payment(self, rng: random.Random, group: _MarketAccounts, payment_id: str) -> tuple[str, ...]:
+        """Return the row of one random payment between accounts of this currency."""
         market, members = group
-        kind = _kind_at(rng.randrange(100), _PAYMENT_SHARES, CARD)
+        kind = _kind_by_share(rng.randrange(100), _PAYMENT_SHARES, CARD)
         person = rng.choice(members[PERSON])
         shop = rng.choice(members[SHOP])
         amount = _amount(rng, kind, market)
-        if kind in (RENT, CARD) and self._left[person] < amount:
+        # A person who cannot afford the payment gets a salary instead. Income never raises what a person may spend, so
+        # the order of the payments does not matter.
+        if kind in (RENT, CARD) and self._spendable[person] < amount:
             kind = SALARY
             amount = _amount(rng, SALARY, market)
         month = rng.choice(MONTHS).capitalize()
@@ -300,7 +307,7 @@ class SampleTown:
             credit = shop
             reference = f"Card {rng.randrange(10**4):04d}"
         if kind in (RENT, CARD):
-            self._left[person] -= amount
+            self._spendable[person] -= amount
         text = money.format(amount, market.currency)
         return payment_id, self._ids[debit], self._ids[credit], text, market.currency, str(kind), reference
 
@@ -313,10 +320,11 @@ def _kind_of(place: int) -> int:
     first = (EMPLOYER, LANDLORD, SHOP, PERSON)
     if place < len(first):
         return first[place]
-    return _kind_at(place % 100, _ACCOUNT_SHARES, PERSON)
+    return _kind_by_share(place % 100, _ACCOUNT_SHARES, PERSON)
 
 
-def _kind_at(hundredth: int, shares: tuple[tuple[int, int], ...], rest: int) -> int:
+def _kind_by_share(hundredth: int, shares: tuple[tuple[int, int], ...], rest: int) -> int:
+    """Map a number from 0 to 99 to a kind. Each (kind, percentage) of `shares` takes that many, `rest` the others."""
     for kind, share in shares:
         if hundredth < share:
             return kind
@@ -332,11 +340,11 @@ def _amount(rng: random.Random, kind: int, market: Market) -> int:
     if kind == RENT:
         return rng.randrange(400, 1600) // 5 * 5 * unit
     # Squaring the smaller of two random numbers makes most amounts small, while a few exceed a hundred euros.
-    throw = min(rng.randrange(1, 1400), rng.randrange(1, 1400))
-    return 1 + throw * throw * unit // 10_000
+    draw = min(rng.randrange(1, 1400), rng.randrange(1, 1400))
+    return 1 + draw * draw * unit // 10_000
 
 
-def _name(rng: random.Random, kind: int) -> str:
+def _owner_name(rng: random.Random, kind: int) -> str:
     surname = rng.choice(_SURNAMES)
     if kind == EMPLOYER:
         return f"{surname} Works"
@@ -350,11 +358,12 @@ def _name(rng: random.Random, kind: int) -> str:
 def _iban(country: str, number: int) -> str:
     """Return an IBAN in the German format: 18 digits after the ISO 13616 check digits."""
     digits = f"{number:018d}"
+    # The check digits count A as 10, B as 11 and so on, and make the whole number leave 1 when divided by 97.
     letters = "".join(str(ord(letter) - ord("A") + 10) for letter in country)
     return f"{country}{98 - int(f'{digits}{letters}00') % 97:02d}{digits}"
 
 
-def _flawed(row: tuple[str, ...], fault: int) -> tuple[str, ...]:
+def _with_flaw(row: tuple[str, ...], fault: int) -> tuple[str, ...]:
     """Return the row with an error. Faults 0 to 3 are: bad amount, unknown payee, payer is payee, unknown payer."""
     payment_id, debit, credit, amount, *rest = row
     if fault == 0:

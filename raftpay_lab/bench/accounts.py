@@ -21,6 +21,7 @@ PLATFORM: Final = f"{PREFIX}platform"
 FEES: Final = f"{PREFIX}fees"
 MERCHANTS: Final = tuple(f"{PREFIX}merchant:{number}" for number in range(8))
 EMPTY: Final = f"{PREFIX}empty"
+# The accounts that the realistic loads (shapes.py and wallet.py) need besides the numbered ones of `account_id`.
 SHAPE_ACCOUNTS: Final = (
     *(Account(id_, CURRENCY) for id_ in (PLATFORM, FEES, *MERCHANTS)),
     Account(EMPTY, CURRENCY, flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS),
@@ -32,6 +33,7 @@ def account_id(number: int) -> str:
 
 
 async def open_accounts(client: AsyncClient, count: int) -> None:
+    """Open the numbered accounts 0 to `count` - 1, unless they exist already."""
     await open_missing(client, [Account(account_id(number), CURRENCY) for number in range(count)])
 
 
@@ -55,23 +57,23 @@ async def open_missing(client: AsyncClient, accounts: Sequence[Account]) -> None
 async def settle(client: AsyncClient) -> int:
     """Move money until every benchmark account has a balance of zero. Return how many transfers that took."""
     accounts = await _accounts(client)
-    # Every other account is settled against this one. The balances add up to zero, so this one ends at zero too.
-    first = account_id(0)
-    back = []
-    for one in accounts:
-        balance = one.credits_posted - one.debits_posted
-        if balance and one.id != first:
-            debit, credit = (one.id, first) if balance > 0 else (first, one.id)
+    # Every other account is settled against account 0. All balances add up to zero, so account 0 ends at zero too.
+    clearing_id = account_id(0)
+    transfers = []
+    for account in accounts:
+        balance = account.credits_posted - account.debits_posted
+        if balance and account.id != clearing_id:
+            debit, credit = (account.id, clearing_id) if balance > 0 else (clearing_id, account.id)
             # Two benchmarks that end at the same time compute the same id, so the ledger makes this transfer only once.
-            id_ = f"{one.id}:{one.debits_posted}:{one.credits_posted}"
-            back.append(Transfer(id_, debit, credit, abs(balance)))
-    for _, refused in (await client.create_transfers(back)).refused() if back else ():
+            id_ = f"{account.id}:{account.debits_posted}:{account.credits_posted}"
+            transfers.append(Transfer(id_, debit, credit, abs(balance)))
+    for _, refused in (await client.create_transfers(transfers)).refused() if transfers else ():
         raise Rejected(f"the balances of {PREFIX}… are not zero: the ledger refuses a transfer, {refused.result.name}")
-    return len(back)
+    return len(transfers)
 
 
 async def are_settled(client: AsyncClient) -> bool:
-    return all(one.credits_posted == one.debits_posted for one in await _accounts(client))
+    return all(account.credits_posted == account.debits_posted for account in await _accounts(client))
 
 
 async def _accounts(client: AsyncClient) -> list[AccountRecord]:

@@ -18,12 +18,13 @@ _PERIODS: Final = 10
 # A metric's noise is estimated only if at least this many of the run's periods have a value for it.
 _PERIODS_MIN: Final = 4
 # A change counts as real if it exceeds this many standard errors. Chance alone exceeds that in 1% of comparisons.
-_ERRORS: Final = 2.6
+_STANDARD_ERRORS: Final = 2.6
 
 
 class RunDifference(Struct, frozen=True):
     """The change of one metric, such as p99 latency, between two benchmark runs."""
 
+    # The names of the load (such as "bulk") and of the metric (such as "p99 ms").
     load: str
     figure: str
     before: float
@@ -44,26 +45,26 @@ def differences(before: BenchResult, after: BenchResult) -> Iterator[RunDifferen
         new = next((run for run in after.runs if run.load == old.load), None)
         if new is not None:
             for name, figure in _FIGURES.items():
-                found = _difference(old, new, name, figure)
-                if found is not None:
-                    yield found
+                difference = _difference(old, new, name, figure)
+                if difference is not None:
+                    yield difference
 
 
 def other_settings(before: BenchResult, after: BenchResult) -> Iterator[str]:
     """Yield a line for each setting that differs between the two benchmarks, and so could explain different figures."""
-    for what in ("cluster_id", "version", "members", "accounts"):
-        found = getattr(before, what), getattr(after, what)
-        if found[0] != found[1]:
-            yield f"{what.replace('_', ' ')}: {found[0]} and {found[1]}"
+    for setting in ("cluster_id", "version", "members", "accounts"):
+        values = getattr(before, setting), getattr(after, setting)
+        if values[0] != values[1]:
+            yield f"{setting.replace('_', ' ')}: {values[0]} and {values[1]}"
     for old in before.runs:
         new = next((run for run in after.runs if run.load == old.load), None)
         if new is None:
             yield f"{old.load}: only in the first"
             continue
         for field in ("payers", "batch", "wanted_per_s"):
-            found = getattr(old, field), getattr(new, field)
-            if found[0] != found[1]:
-                yield f"{old.load}, {field.replace('_', ' ')}: {found[0]} and {found[1]}"
+            values = getattr(old, field), getattr(new, field)
+            if values[0] != values[1]:
+                yield f"{old.load}, {field.replace('_', ' ')}: {values[0]} and {values[1]}"
 
 
 def _per_s(slices: Sequence[TimeSlice], slice_s: float) -> float | None:
@@ -74,25 +75,31 @@ def _percentile(share: float) -> Callable[[Sequence[TimeSlice], float], float | 
     return lambda slices, _: percentile_ms(merged(part.latencies for part in slices), share)
 
 
+# Computes a metric from a run's time slices and their length in seconds. It returns None if they have no data for it.
 _Figure = Callable[[Sequence[TimeSlice], float], float | None]
 _FIGURES: Final[dict[str, _Figure]] = {"per second": _per_s, "p50 ms": _percentile(0.5), "p99 ms": _percentile(0.99)}
 
 
 def _difference(old: LoadResult, new: LoadResult, name: str, figure: _Figure) -> RunDifference | None:
+    """Return the change of one metric, or None if either run has no value for it or the old value is 0."""
     before = figure(old.slices, old.slice_s)
     after = figure(new.slices, new.slice_s)
     if not before or after is None:
         return None
-    errors = [_error(run, figure) for run in (old, new)]
-    noise = None if None in errors else _ERRORS * math.hypot(*filter(None, errors)) / before
+    errors = [_standard_error(run, figure) for run in (old, new)]
+    # The runs are independent, so the standard error of their difference is the hypotenuse of their own errors.
+    noise = None if None in errors else _STANDARD_ERRORS * math.hypot(*filter(None, errors)) / before
     return RunDifference(old.load, name, before, after, after / before - 1, noise)
 
 
-def _error(run: LoadResult, figure: _Figure) -> float | None:
+def _standard_error(run: LoadResult, figure: _Figure) -> float | None:
     """Return the standard error of a metric over the whole run, or None if the run was too short."""
-    size = len(run.slices) // _PERIODS
-    if not size:
+    slices_per_period = len(run.slices) // _PERIODS
+    if not slices_per_period:
         return None
-    parts = [run.slices[first : first + size] for first in range(0, size * _PERIODS, size)]
-    found = [value for part in parts if (value := figure(part, run.slice_s)) is not None]
-    return stdev(found) / math.sqrt(len(found)) if len(found) >= _PERIODS_MIN else None
+    periods = [
+        run.slices[first : first + slices_per_period]
+        for first in range(0, slices_per_period * _PERIODS, slices_per_period)
+    ]
+    values = [value for period in periods if (value := figure(period, run.slice_s)) is not None]
+    return stdev(values) / math.sqrt(len(values)) if len(values) >= _PERIODS_MIN else None

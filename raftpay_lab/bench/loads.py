@@ -1,4 +1,8 @@
-"""Defines the benchmark's named loads (bulk, single, reads and so on), and the clients that send them."""
+"""Defines the benchmark's named loads (bulk, single, reads and so on), and the clients that send them.
+
+`runner.py` makes one `BenchPayers` for each load. A *payer* is a task that sends one call at a time. The scheduling and
+the retries come from `LoadGenerator` in drills/load.py, which the drills use too.
+"""
 
 import asyncio
 import itertools
@@ -41,6 +45,7 @@ class Load:
     """One named workload of the benchmark: how many clients send which kind of request."""
 
     name: str
+    # A description for the user, with the format fields {payers} and {batch}.
     title: str
     # The number of payers. A payer is a task that sends one call at a time.
     payers: int = 1
@@ -59,6 +64,7 @@ class Load:
 
     @property
     def has_merchants(self) -> bool:
+        """Return whether the load needs the platform's and the merchants' accounts, SHAPE_ACCOUNTS in accounts.py."""
         return self.shape is not None or self.is_wallet
 
     def __str__(self) -> str:
@@ -84,7 +90,10 @@ WALLET: Final = Load("wallet", "wallet requests, {payers} at a time", payers=PAY
 
 
 def resized(load: Load, batch: int | None, payers: int | None) -> Load:
-    """Return the load with the requested batch size and number of payers, where those apply to it."""
+    """Return the load with the requested batch size and number of payers, where those apply to it.
+
+    None keeps the load's own value. A load of single transfers never gets batches, and "single" never changes.
+    """
     if load is LOADS["single"]:
         return load
     return replace(load, batch=(batch or load.batch) if load.batch > 1 else 1, payers=payers or load.payers)
@@ -94,12 +103,13 @@ class TransferSource:
     """Generates transfers with unique ids between random pairs of benchmark accounts."""
 
     def __init__(self, accounts: int) -> None:
+        # The ids are "bench:TIME-1", "bench:TIME-2" and so on, and every amount is 100.
         ids = map(f"bench:{time.time_ns():x}-%d".__mod__, itertools.count(1))
         sides = drawn_sides(random.Random(1), accounts, max(DRAWN_MIN, 2 * accounts))
-        self._made = map(Transfer, ids, *sides, itertools.repeat(100))
+        self._transfers = map(Transfer, ids, *sides, itertools.repeat(100))
 
     def take(self, count: int) -> list[Transfer]:
-        return [next(self._made)] if count == 1 else list(itertools.islice(self._made, count))
+        return [next(self._transfers)] if count == 1 else list(itertools.islice(self._transfers, count))
 
 
 class _Supply:
@@ -144,6 +154,7 @@ class MeasuredLoad(LoadGenerator):
         self.record.note(began_s, done)
 
     def _gives_up(self, began_s: float, error: Exception) -> bool:
+        """Count the error, and give the call up as unanswered if the load's time is over."""
         self.record.errors[type(error).__name__] += 1
         if is_over := self._schedule.is_over():
             self.record.give_up(began_s)
@@ -169,14 +180,17 @@ class BenchPayers(MeasuredLoad):
         made_before: int = 200_000,
     ) -> None:
         self._load = load
-        ready = made_before // load.batch if load.batch > 1 else 0
+        prebuilt_count = made_before // load.batch if load.batch > 1 else 0
         if load.shape is None:
-            self._made = TransferSource(accounts)
-            self._ready = [self._made.take(load.batch) for _ in range(ready)][::-1]
+            self._transfer_source = TransferSource(accounts)
+            # The list is reversed, because the payers pop their batches from its end.
+            self._ready = [self._transfer_source.take(load.batch) for _ in range(prebuilt_count)][::-1]
         else:
             orders = OrderSource(accounts)
-            each = min(ready, _READY_MAX) // load.payers
-            self._supplies = [_Supply(batches(load.shape, load.batch, orders), each) for _ in range(load.payers)]
+            prebuilt_per_payer = min(prebuilt_count, _READY_MAX) // load.payers
+            self._supplies = [
+                _Supply(batches(load.shape, load.batch, orders), prebuilt_per_payer) for _ in range(load.payers)
+            ]
         super().__init__(place, CallSchedule(seconds, calls_per_s), load.payers, is_apart=load.is_apart)
 
     @property
@@ -185,10 +199,10 @@ class BenchPayers(MeasuredLoad):
 
     async def _pay(self, client: AsyncClient) -> None:
         if self._load.shape is not None:
-            return await self._pay_shape(client)
+            return await self._pay_shaped_batches(client)
         call = self._read if self._load.is_reading else self._create
         while True:
-            transfers = self._ready.pop() if self._ready else self._made.take(self._load.batch)
+            transfers = self._ready.pop() if self._ready else self._transfer_source.take(self._load.batch)
             began_s = await self._schedule.turn()
             if began_s is None:
                 return None
@@ -201,27 +215,32 @@ class BenchPayers(MeasuredLoad):
                 if not await self._run_to_completion(call, client, transfers, began_s):
                     return None
 
-    async def _pay_shape(self, client: AsyncClient) -> None:
+    async def _pay_shaped_batches(self, client: AsyncClient) -> None:
         supply = self._supplies.pop()
-        last = None
+        last_batch = None
         while (began_s := await self._schedule.turn()) is not None:
-            last = supply.take()
-            if not await self._run_to_completion(self._create_checked, client, last, began_s):
+            last_batch = supply.take()
+            if not await self._run_to_completion(self._create_checked, client, last_batch, began_s):
                 return
-        if last is not None:
+        if last_batch is not None:
             # Void the holds that the last batch left open. A failure is harmless, because the holds will expire.
             with suppress(NotCommitted, OutcomeUnknown):
-                voided = await self._create_checked(client, last.closing())
+                voided = await self._create_checked(client, last_batch.closing())
                 self.record.done_in_all += voided
 
     async def _create_checked(self, client: AsyncClient, batch: ShapedBatch) -> int:
         """Send a batch, record any unexpected results, and return how many new transfers the ledger created."""
-        numbers = (await client.create_transfers(batch.transfers)).numbers
-        wrong = wrong_results(numbers, batch.expected)
-        self.record.wrong_results.update(f"{found.wire_name} instead of {due.wire_name}" for found, due in wrong)
-        return (numbers if wrong else batch.expected).count(CreateTransferResult.CREATED)
+        result_codes = (await client.create_transfers(batch.transfers)).numbers
+        wrong = wrong_results(result_codes, batch.expected)
+        self.record.wrong_results.update(
+            f"{actual.wire_name} instead of {expected.wire_name}" for actual, expected in wrong
+        )
+        # A retried batch reports EXISTS for what its first attempt created. So if nothing is wrong, count the CREATED
+        # codes among the expected results.
+        return (result_codes if wrong else batch.expected).count(CreateTransferResult.CREATED)
 
     async def _create(self, client: AsyncClient, transfers: list[Transfer]) -> int:
+        """Send plain transfers, count each refusal as an error, and return how many the ledger accepted."""
         outcomes = await client.create_transfers(transfers)
         if outcomes.are_ok:
             return len(transfers)

@@ -19,6 +19,7 @@ def check_writable(out: Path) -> None:
 
 
 def write_result(out: Path, result: BenchResult) -> None:
+    """Write the result as JSON to `out`, and its latency chart to a file of the same name that ends in .svg."""
     rows = [
         LatencyRow(
             f"{run.title}: {run.done_per_s:,.0f}/s", run.slice_s, [part.latencies for part in run.slices], run.leaders
@@ -35,9 +36,9 @@ def write_result(out: Path, result: BenchResult) -> None:
 
 def read_result(path: Path) -> BenchResult:
     try:
-        found = msgspec.json.decode(path.read_bytes(), type=BenchResult)
+        result = msgspec.json.decode(path.read_bytes(), type=BenchResult)
     except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise ConfigError(f"{path} has no result of `raftpay bench --out`: {error}") from error
-    if found.format_version != FORMAT_VERSION:
-        raise ConfigError(f"{path} has format {found.format_version}, this release reads {FORMAT_VERSION}")
-    return found
+    if result.format_version != FORMAT_VERSION:
+        raise ConfigError(f"{path} has format {result.format_version}, this release reads {FORMAT_VERSION}")
+    return result

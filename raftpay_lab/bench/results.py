@@ -2,6 +2,9 @@
 
 A run keeps one latency histogram for each short interval, not every call, so a long run needs little memory. The field
 names of the Structs are part of the file format: add new fields, but never rename one.
+
+A benchmark runs several *loads* (named workloads, see loads.py). A `CallRecorder` measures one load while it runs.
+Afterwards runner.py turns it into a `LoadResult`, and collects those in a `BenchResult`.
 """
 
 from collections import Counter
@@ -25,9 +28,10 @@ class TimeSlice(Struct):
     latencies: Latencies = {}
 
     def note(self, latency_s: float, done: int) -> None:
-        step = step_of(latency_s)
+        """Count one call, which took `latency_s` and completed `done` transfers or reads."""
+        bucket = step_of(latency_s)
         self.done += done
-        self.latencies[step] = self.latencies.get(step, 0) + 1
+        self.latencies[bucket] = self.latencies.get(bucket, 0) + 1
 
 
 class Percentiles(Struct, frozen=True):
@@ -45,10 +49,12 @@ class CallRecorder:
 
     def __init__(self, schedule: CallSchedule) -> None:
         self._clock = schedule.clock
+        # The end of the warm-up, and the time at which the latest call was recorded.
         self._begin_s = self._last_s = schedule.begin_s
         self.slice_s = bucket_for(schedule.end_s - schedule.begin_s, buckets_max=_SLICES_MAX)
         # Each call is counted in the slice in which its answer arrived. Slice 0 starts when the warm-up ends.
         self.slices: list[TimeSlice] = []
+        # Counts failed attempts by the name of their exception, and refused transfers by the name of their result.
         self.errors: Counter[str] = Counter()
         # Counts the results that differ from the expected ones. A refusal that the load provokes is expected.
         self.wrong_results: Counter[str] = Counter()
@@ -68,6 +74,7 @@ class CallRecorder:
             self.slices[number].note(self._last_s - began_s, done)
 
     def give_up(self, began_s: float) -> None:
+        """Record a call that began at `began_s` and will get no answer, with its wait until now as its latency."""
         self.unanswered += began_s >= self._begin_s
         self.note(began_s, 0)
 
@@ -118,6 +125,7 @@ class LoadResult(Struct, frozen=True, kw_only=True):
     batch: int
     # The rate that the user asked for, or None for as fast as possible.
     wanted_per_s: float | None
+    # The start time, in ISO 8601 format.
     began_at: str
     seconds: float
     # The number of transfers created, accounts read or wallet requests answered after the warm-up.
@@ -131,6 +139,7 @@ class LoadResult(Struct, frozen=True, kw_only=True):
     nodes: list[NodeUse]
     # The CPU time that the benchmark's own process used during the load. Batches built in advance are not included.
     client_processor_s: float
+    # One mark for each change of leader during the load.
     leaders: list[ChartMark]
     slice_s: float
     slices: list[TimeSlice]
@@ -142,6 +151,7 @@ class BenchResult(Struct, frozen=True, kw_only=True):
 
     cluster_id: str
     version: str
+    # The number of nodes in the cluster, and the number of test accounts between which the loads paid.
     members: int
     accounts: int
     runs: list[LoadResult]
@@ -149,5 +159,6 @@ class BenchResult(Struct, frozen=True, kw_only=True):
     left: int
     # Whether all benchmark balances are back at zero. If they are not, the next benchmark resets them.
     is_settled: bool
+    # Whether `Bench.stop` ended the benchmark early.
     is_stopped: bool
     format_version: int = FORMAT_VERSION

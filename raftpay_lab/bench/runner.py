@@ -70,12 +70,12 @@ class Bench:
                 self._on_load(load)
                 self._payers = None
                 try:
-                    runs.append(await self._run(load, client, [member.client for member in members]))
+                    runs.append(await self._run_load(load, client, [member.client for member in members]))
                 except Rejected as error:
                     if load.shape is None or self._on_rejected is None:
                         raise
                     self._on_rejected(load, error)
-                made += self._made()
+                made += self._transfers_made()
             try:
                 made += await settle(client)
                 is_settled = await are_settled(client)
@@ -93,33 +93,36 @@ class Bench:
             is_stopped=self._is_stopped,
         )
 
-    def _made(self) -> int:
+    def _transfers_made(self) -> int:
+        """Return how many transfers the latest load has added to the ledger, or 0 if that load never started."""
         return 0 if self._payers is None else self._payers.made
 
-    async def _run(self, load: Load, client: AsyncClient, addresses: Sequence[str]) -> LoadResult:
+    async def _run_load(self, load: Load, client: AsyncClient, addresses: Sequence[str]) -> LoadResult:
+        """Run one load, and return its measurements. `addresses` are the nodes whose resource use is measured."""
         if load.has_merchants:
             await open_missing(client, SHAPE_ACCOUNTS)
         calls_per_s = None if self._per_s is None else self._per_s / load.batch
         began_at = datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
-        before = await _ask(client, addresses)
+        before = await _node_statuses(client, addresses)
         payers = self._payers = (WalletCustomers if load.is_wallet else BenchPayers)(
             self._place, load, self._accounts, seconds=self._seconds, calls_per_s=calls_per_s
         )
+        # `stop` may have been called during the awaits above, before these payers existed.
         if self._is_stopped:
             payers.stop()
-        used_s = time.process_time()
+        processor_s = time.process_time()
         leaders = _Leaders(payers.record)
         for status in before.values():
-            leaders.see(status)
+            leaders.observe(status)
         watching = asyncio.create_task(leaders.watch(client))
         try:
             record = await payers.run()
         finally:
             watching.cancel()
-        used_s = time.process_time() - used_s
-        after = await _ask(client, addresses)
+        processor_s = time.process_time() - processor_s
+        after = await _node_statuses(client, addresses)
         for status in after.values():
-            leaders.see(status)
+            leaders.observe(status)
         return LoadResult(
             load=load.name,
             title=str(load),
@@ -135,21 +138,22 @@ class Bench:
             errors=dict(record.errors),
             wrong_results=dict(record.wrong_results),
             unanswered=record.unanswered,
-            nodes=list(_used(before, after)),
-            client_processor_s=used_s,
+            nodes=list(_resource_use(before, after)),
+            client_processor_s=processor_s,
             leaders=leaders.marks,
             slice_s=record.slice_s,
             slices=record.slices,
         )
 
 
-async def _ask(client: AsyncClient, addresses: Sequence[str]) -> dict[str, NodeStatus]:
-    asked = (client.status(address=address, deadline_s=_STATUS_TIMEOUT_S) for address in addresses if address)
-    answers = await asyncio.gather(*asked, return_exceptions=True)
+async def _node_statuses(client: AsyncClient, addresses: Sequence[str]) -> dict[str, NodeStatus]:
+    """Return the status of each node that answers in time, by node name."""
+    requests = (client.status(address=address, deadline_s=_STATUS_TIMEOUT_S) for address in addresses if address)
+    answers = await asyncio.gather(*requests, return_exceptions=True)
     return {status.name: status for status in answers if isinstance(status, NodeStatus)}
 
 
-def _used(before: Mapping[str, NodeStatus], after: Mapping[str, NodeStatus]) -> Iterator[NodeUse]:
+def _resource_use(before: Mapping[str, NodeStatus], after: Mapping[str, NodeStatus]) -> Iterator[NodeUse]:
     """Yield each node's resource use between `before` and `after`. Nodes that were down or restarted are skipped."""
     for name, now in after.items():
         then = before.get(name)
@@ -173,16 +177,17 @@ class _Leaders:
 
     def __init__(self, record: CallRecorder) -> None:
         self._record = record
+        # The latest term in which a leader was seen, or 0 before the first. The first leader gets no mark.
         self._term = 0
         self.marks: list[ChartMark] = []
 
     async def watch(self, client: AsyncClient) -> None:
         while True:
             with contextlib.suppress(ClientError):
-                self.see(await client.status(deadline_s=_STATUS_TIMEOUT_S))
+                self.observe(await client.status(deadline_s=_STATUS_TIMEOUT_S))
             await asyncio.sleep(_WATCH_EVERY_S)
 
-    def see(self, status: NodeStatus) -> None:
+    def observe(self, status: NodeStatus) -> None:
         if status.leader is not None and status.term > self._term:
             if self._term:
                 self.marks.append(ChartMark(MarkKind.ELECTED, self._record.now_s, f"{status.leader} elected"))

@@ -17,6 +17,7 @@ from raftpay_lab.bench.accounts import EMPTY, FEES, MERCHANTS, PLATFORM, account
 
 # Most holds are posted or voided by the next batch. They reach this timeout only if the benchmark is killed.
 HOLD_TIMEOUT_S: Final = 900
+# The timeout of the holds that are meant to expire during the benchmark.
 EXPIRY_S: Final = 1
 # The benchmark cycles through this many random account pairs. That is more than the transfers in one file of the
 # ledger's history, because repeated pairs within a file would make it unrealistically cheap to write.
@@ -24,19 +25,21 @@ DRAWN_MIN: Final = 200_003
 
 _F: Final = TransferFlag
 _R: Final = CreateTransferResult
-_VARIANT: Final = bytes.maketrans(b"0123456789abcdef", b"89ab" * 4)
-_UUID: Final = b"xxxxxxxx-xxxx-4xxx-yxxx-xxxxxxxxxxxx "
+# In the template, x is any hex digit, and y is the UUID's variant: 8, 9, a or b. The space separates two UUIDs.
+_TO_VARIANT_DIGIT: Final = bytes.maketrans(b"0123456789abcdef", b"89ab" * 4)
+_UUID_TEMPLATE: Final = b"xxxxxxxx-xxxx-4xxx-yxxx-xxxxxxxxxxxx "
 
 
 def random_uuids(count: int) -> list[str]:
     """Return `count` random UUID strings, about twenty times faster than calling `uuid.uuid4` for each."""
-    width = len(_UUID)
+    width = len(_UUID_TEMPLATE)
+    # Start with random hex digits for all UUIDs, and then fix one position of the template at a time in all of them.
     text = bytearray(os.urandom((width * count + 1) // 2).hex()[: width * count], "ascii")
-    for place, letter in enumerate(_UUID):
+    for position, letter in enumerate(_UUID_TEMPLATE):
         if letter == ord("y"):
-            text[place::width] = text[place::width].translate(_VARIANT)
+            text[position::width] = text[position::width].translate(_TO_VARIANT_DIGIT)
         elif letter != ord("x"):
-            text[place::width] = bytes([letter]) * count
+            text[position::width] = bytes([letter]) * count
     return text.decode().split()
 
 
@@ -52,7 +55,8 @@ class ShapedBatch:
 
     def closing(self) -> "ShapedBatch":
         """Return a final batch that voids this batch's open holds, to end a load cleanly."""
-        voids = _settle(self.holds, _F.VOID_PENDING)
+        voids = _finish_holds(self.holds, _F.VOID_PENDING)
+        # Every void must get the result CREATED, whose number is 0.
         return ShapedBatch(voids, bytes(len(voids)))
 
 
@@ -64,6 +68,7 @@ def drawn_sides(rng: random.Random, accounts: int, count: int) -> tuple[Iterator
     names = [account_id(number) for number in range(accounts)]
     debits = rng.choices(range(accounts), k=count)
     distances = rng.choices(range(1, accounts), k=count)
+    # The payee is 1 to `accounts` - 1 places before the payer. A negative index wraps around.
     credits = [names[debit - distance] for debit, distance in zip(debits, distances, strict=True)]
     return itertools.cycle([names[debit] for debit in debits]), itertools.cycle(credits)
 
@@ -76,6 +81,7 @@ class OrderSource:
         count = max(min(DRAWN_MIN, 100 * accounts + 1), 2 * accounts)
         self._columns = (
             *drawn_sides(rng, accounts, count),
+            # The merchant of rank n gets 1/n as many orders as the first.
             itertools.cycle(rng.choices(MERCHANTS, [1 / rank for rank in range(1, len(MERCHANTS) + 1)], k=count)),
             itertools.cycle(rng.choices(range(100, 10_000), k=count)),
             itertools.cycle([f"order {number}" for number in rng.choices(range(10**9, 10**10), k=count)]),
@@ -86,7 +92,11 @@ class OrderSource:
         return zip(random_uuids(count), *self._columns, strict=False)
 
 
-def _settle(holds: Sequence[Transfer], flag: TransferFlag) -> list[Transfer]:
+# The builders below pass Transfer's fields by position: id, debit_account, credit_account, amount, code, flags,
+# reference, currency, target_id, timeout_s. An amount of None means the whole amount of the target.
+
+
+def _finish_holds(holds: Sequence[Transfer], flag: TransferFlag) -> list[Transfer]:
     """Return transfers that post or void these holds. Each names its accounts, as an account-limited token requires."""
     return [
         Transfer(id_, hold.debit_account, hold.credit_account, None, 0, flag, "", "", hold.id)
@@ -95,39 +105,45 @@ def _settle(holds: Sequence[Transfer], flag: TransferFlag) -> list[Transfer]:
 
 
 def _payments(orders: OrderSource, count: int) -> list[Transfer]:
-    return [Transfer(id_, dr, cr, amount, 0, 0, text) for id_, dr, cr, _, amount, text in orders.take(count)]
-
-
-def _holds(timeout_s: int, payer: str = "") -> Callable[[OrderSource, int], list[Transfer]]:
-    flag = _F.PENDING
-    return lambda orders, count: [
-        Transfer(id_, payer or dr, merchant, amount, 0, flag, text, "", "", timeout_s)
-        for id_, dr, _, merchant, amount, text in orders.take(count)
+    return [
+        Transfer(id_, payer, payee, amount, 0, 0, reference)
+        for id_, payer, payee, _, amount, reference in orders.take(count)
     ]
 
 
-def _sales(fee_payer: str) -> Callable[[OrderSource, int], list[Transfer]]:
+def _hold_builder(timeout_s: int, payer: str = "") -> Callable[[OrderSource, int], list[Transfer]]:
+    """Return a function that builds holds for merchants, on the account `payer` or by default on each customer's."""
+    flag = _F.PENDING
+    return lambda orders, count: [
+        Transfer(id_, payer or customer, merchant, amount, 0, flag, reference, "", "", timeout_s)
+        for id_, customer, _, merchant, amount, reference in orders.take(count)
+    ]
+
+
+def _sale_builder(fee_payer: str) -> Callable[[OrderSource, int], list[Transfer]]:
     """Return a function that builds sales: linked transfers from buyer to platform, to seller, and for the fee."""
     flag = _F.LINKED
 
     def make(orders: OrderSource, count: int) -> list[Transfer]:
-        made: list[Transfer] = []
+        transfers: list[Transfer] = []
         legs = zip(orders.take(count), random_uuids(count), random_uuids(count), strict=True)
-        for (first, buyer, seller, _, amount, text), second, third in legs:
-            made += (
-                Transfer(first, buyer, PLATFORM, amount, 0, flag, text),
-                Transfer(second, PLATFORM, seller, amount - 30, 0, flag, text),
-                Transfer(third, fee_payer, FEES, 30, 0, 0, text),
+        for (first, buyer, seller, _, amount, reference), second, third in legs:
+            transfers += (
+                Transfer(first, buyer, PLATFORM, amount, 0, flag, reference),
+                Transfer(second, PLATFORM, seller, amount - 30, 0, flag, reference),
+                Transfer(third, fee_payer, FEES, 30, 0, 0, reference),
             )
-        return made
+        return transfers
 
     return make
 
 
 def _payouts(orders: OrderSource, count: int) -> list[Transfer]:
+    """Build payments from merchants to customers. BALANCING_DEBIT limits each to what the merchant has."""
     flag = _F.BALANCING_DEBIT
     return [
-        Transfer(id_, merchant, cr, amount, 0, flag, text) for id_, _, cr, merchant, amount, text in orders.take(count)
+        Transfer(id_, merchant, payee, amount, 0, flag, reference)
+        for id_, _, payee, merchant, amount, reference in orders.take(count)
     ]
 
 
@@ -158,17 +174,20 @@ class PaymentCase:
 
 
 PAYMENT: Final = PaymentCase(_payments)
+# The follow-up `list` sends the same transfers again.
 RETRIED: Final = PaymentCase(_payments, then=list, then_result=_R.EXISTS)
 REVERSED: Final = PaymentCase(_payments, then=_reversals)
 PAYOUT: Final = PaymentCase(_payouts)
-POSTED: Final = PaymentCase(_holds(HOLD_TIMEOUT_S), then=lambda holds: _settle(holds, _F.POST_PENDING))
-VOIDED: Final = PaymentCase(_holds(HOLD_TIMEOUT_S), then=lambda holds: _settle(holds, _F.VOID_PENDING))
-EXPIRED: Final = PaymentCase(_holds(EXPIRY_S))
-LEFT_OPEN: Final = PaymentCase(_holds(7 * 86_400))
-DECLINED: Final = PaymentCase(_holds(HOLD_TIMEOUT_S, EMPTY), (_R.EXCEEDS_CREDITS,))
-SALE: Final = PaymentCase(_sales(PLATFORM), (_R.CREATED,) * 3)
+POSTED: Final = PaymentCase(_hold_builder(HOLD_TIMEOUT_S), then=lambda holds: _finish_holds(holds, _F.POST_PENDING))
+VOIDED: Final = PaymentCase(_hold_builder(HOLD_TIMEOUT_S), then=lambda holds: _finish_holds(holds, _F.VOID_PENDING))
+EXPIRED: Final = PaymentCase(_hold_builder(EXPIRY_S))
+LEFT_OPEN: Final = PaymentCase(_hold_builder(7 * 86_400))
+DECLINED: Final = PaymentCase(_hold_builder(HOLD_TIMEOUT_S, EMPTY), (_R.EXCEEDS_CREDITS,))
+SALE: Final = PaymentCase(_sale_builder(PLATFORM), (_R.CREATED,) * 3)
 # The last transfer of a failed sale is refused, so the two linked transfers before it are rolled back.
-FAILED_SALE: Final = PaymentCase(_sales(EMPTY), (_R.LINKED_EVENT_FAILED, _R.LINKED_EVENT_FAILED, _R.EXCEEDS_CREDITS))
+FAILED_SALE: Final = PaymentCase(
+    _sale_builder(EMPTY), (_R.LINKED_EVENT_FAILED, _R.LINKED_EVENT_FAILED, _R.EXCEEDS_CREDITS)
+)
 
 # A shape maps each case to its percentage of a batch's transfers. Ordinary payments fill the rest.
 Shape = Mapping[PaymentCase, int]
@@ -186,29 +205,35 @@ def batches(shape: Shape, size: int, orders: OrderSource) -> Iterator[ShapedBatc
     A batch can refer to the previous one, for example to capture its holds, so send it only after that one is answered.
     The first batch has no such follow-up transfers, and so can be shorter.
     """
+    # The number of events of each case in one batch.
     counts = {case: size * percent // 100 // case.size for case, percent in shape.items()}
     counts[PAYMENT] = size - sum(count * case.size for case, count in counts.items())
-    runs = [bytes(case.results) for case, count in counts.items() for _ in range(count)]
-    order, expected = _shuffled(runs)
-    runs += [bytes([case.then_result]) for case, count in counts.items() if case.then for _ in range(count)]
-    later = _shuffled(runs)
-    before: dict[PaymentCase, list[Transfer]] = {}
+    # Shuffle only twice: once for the first batch, and once for all later batches, which add the follow-ups.
+    result_groups = [bytes(case.results) for case, count in counts.items() for _ in range(count)]
+    order, expected = _shuffled(result_groups)
+    result_groups += [bytes([case.then_result]) for case, count in counts.items() if case.then for _ in range(count)]
+    later_layout = _shuffled(result_groups)
+    previous: dict[PaymentCase, list[Transfer]] = {}
     while True:
-        made = {case: case.make(orders, count) for case, count in counts.items()}
-        following = (case.then(earlier) for case, earlier in before.items() if case.then)
-        transfers = list(itertools.chain(*made.values(), *following))
-        yield ShapedBatch([transfers[place] for place in order], expected, made.get(POSTED, []) + made.get(VOIDED, []))
-        before = made
-        (order, expected) = later
+        current = {case: case.make(orders, count) for case, count in counts.items()}
+        follow_ups = (case.then(earlier) for case, earlier in previous.items() if case.then)
+        transfers = list(itertools.chain(*current.values(), *follow_ups))
+        yield ShapedBatch(
+            [transfers[index] for index in order], expected, current.get(POSTED, []) + current.get(VOIDED, [])
+        )
+        previous = current
+        (order, expected) = later_layout
 
 
-def _shuffled(runs: Sequence[bytes]) -> tuple[list[int], bytes]:
-    """Shuffle a batch, but keep related transfers adjacent. Each item of `runs` is the results of one such group.
+def _shuffled(groups: Sequence[bytes]) -> tuple[list[int], bytes]:
+    """Shuffle a batch, but keep related transfers adjacent. Each item of `groups` is the results of one such group.
 
     Return the transfers' original indexes in the new order, and their expected results in that order.
     """
-    places = [range(end - len(run), end) for run, end in zip(runs, itertools.accumulate(map(len, runs)), strict=True)]
-    random.Random(1).shuffle(places)
-    order = list(itertools.chain.from_iterable(places))
-    results = b"".join(runs)
-    return order, bytes(results[place] for place in order)
+    index_ranges = [
+        range(end - len(group), end) for group, end in zip(groups, itertools.accumulate(map(len, groups)), strict=True)
+    ]
+    random.Random(1).shuffle(index_ranges)
+    order = list(itertools.chain.from_iterable(index_ranges))
+    results = b"".join(groups)
+    return order, bytes(results[index] for index in order)

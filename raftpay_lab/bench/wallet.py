@@ -1,6 +1,9 @@
 """A benchmark load that imitates a wallet application: it reads balances and history, and makes holds and purchases.
 
 Every answer is checked. No two tasks share a customer, so each task can predict its customers' balances and history.
+
+`raftpay bench` runs it as the load "wallet". Each task plays one `Visit` of a random customer after another, through
+the native client or through a gateway (wallet_http.py).
 """
 
 import itertools
@@ -37,13 +40,15 @@ class WalletBackend(Protocol):
 
 
 class NativeBackend:
+    """The `WalletBackend` that uses the Python client."""
+
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
 
     async def balance(self, account: str) -> int:
-        (found,) = await self._client.lookup_accounts([account])
-        assert found is not None, "the bench has opened it"
-        return found.credits_posted - found.debits_posted
+        (record,) = await self._client.lookup_accounts([account])
+        assert record is not None, "the bench has opened it"
+        return record.credits_posted - record.debits_posted
 
     async def history(self, account: str, count: int) -> RecentTransfers:
         page = await self._client.account_transfers(AccountQuery(account, limit=count, newest_first=True))
@@ -58,8 +63,11 @@ class NativeBackend:
 
 
 class WalletStep(NamedTuple):
+    """One request of a customer's visit."""
+
     # A function that sends the request and checks the answer. It returns a description of the mismatch, or "".
     call: Callable[[], Awaitable[str]]
+    # How many transfers the request adds to the ledger.
     transfers: int = 0
     # True for the capture of a hold. It is sent even after the run's time is up, so that no hold stays open.
     is_owed: bool = False
@@ -76,6 +84,7 @@ class Visit:
         self._history: RecentTransfers | None = None
 
     def steps(self, rng: random.Random) -> Iterator[WalletStep]:
+        """Yield the visit's requests in order. They must run in that order, because each checks the earlier ones."""
         customer = self._customer
         merchant = rng.choice(MERCHANTS)
         price = rng.randrange(100, 10_000)
@@ -85,6 +94,7 @@ class Visit:
             Transfer(f"{sale}/1", PLATFORM, merchant, price - _FEE),
             Transfer(f"{sale}/2", PLATFORM, FEES, _FEE),
         ]
+        # The card payment reserves twice the price, and then captures only the price.
         held = Transfer(hold, customer, merchant, 2 * price, flags=TransferFlag.PENDING, timeout_s=HOLD_TIMEOUT_S)
         posted = Transfer(capture, customer, merchant, price, flags=TransferFlag.POST_PENDING, target_id=hold)
         yield WalletStep(self._verify_balance)
@@ -112,6 +122,7 @@ class Visit:
             return f"{refusal} instead of created"
         amount = debit.amount or 0
         self._history = [(debit.id, amount), *(self._history or ())][:LATEST]
+        # A hold appears in the history, but does not change the posted balance.
         if not debit.flags & TransferFlag.PENDING:
             self._balance = (self._balance or 0) - amount
         return ""
@@ -131,6 +142,7 @@ class WalletCustomers(MeasuredLoad):
             self._gateway_context = gateway_at(load.gateway, place)
         payers = min(load.payers, accounts)
         super().__init__(place, CallSchedule(seconds, calls_per_s), payers)
+        # Payer i of n gets the account numbers i, i + n, i + 2n and so on.
         self._customers_by_payer = [range(first, accounts, payers) for first in range(payers)]
         self._made = 0
         self._gateway: WalletBackend | None = None

@@ -14,6 +14,8 @@ from raftpay_lab.drills.load import LoadTarget
 
 
 class HttpBackend:
+    """The `WalletBackend` (see wallet.py) that uses a gateway's HTTP API."""
+
     def __init__(self, session: aiohttp.ClientSession, url: str) -> None:
         self._session = session
         self._url = url.rstrip("/")
@@ -23,31 +25,36 @@ class HttpBackend:
 
     async def history(self, account: str, count: int) -> list[tuple[str, int]]:
         page = await self._send("GET", f"accounts/{account}/transfers?limit={count}&newest_first=true")
-        return [(one["id"], int(one["amount"])) for one in page["items"]]
+        return [(transfer["id"], int(transfer["amount"])) for transfer in page["items"]]
 
     async def write(self, event: Transfer | Transaction) -> str:
+        """Send a transaction, a capture or a hold. Return the reason for a refusal, or "" on success."""
         if isinstance(event, Transaction):
             reply = await self._send("PUT", f"transactions/{event.id}", {"legs": list(map(_leg, event.legs))})
         elif event.target_id:
             reply = await self._send("POST", f"holds/{event.target_id}/post", {"amount": str(event.amount)}, event.id)
         else:
             reply = await self._send("PUT", f"holds/{event.id}", {**_leg(event), "timeout_s": event.timeout_s})
+        # Only an error body has the key "happened", which says whether the request took effect.
         return str(reply["code"]) if "happened" in reply else ""
 
     # The return type is Any because the reply can be any JSON.
-    async def _send(self, method: str, path: str, body: object = None, key: str = "") -> Any:
-        """Send one request, and return its JSON reply. If the ledger refuses a write, return the error body."""
+    async def _send(self, method: str, path: str, body: object = None, idempotency_key: str = "") -> Any:
+        """Send one request, and return its JSON reply. If the ledger refuses a write, return the error body.
+
+        Raises OutcomeUnknown if the same request may be sent again, and Rejected for any other failure.
+        """
         url = f"{self._url}/v1/{path}"
-        headers = {"Idempotency-Key": key} if key else None
+        headers = {"Idempotency-Key": idempotency_key} if idempotency_key else None
         try:
             async with self._session.request(method, url, json=body, headers=headers) as reply:
-                found = msgspec.json.decode(await reply.read(), type=dict[str, Any])
+                document = msgspec.json.decode(await reply.read(), type=dict[str, Any])
         except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError, UnicodeDecodeError) as error:
             raise OutcomeUnknown(f"{url}: {error or 'no reply'}", "Send it again") from error
-        if reply.ok or (body is not None and found.get("happened") == "no"):
-            return found
-        told = f"{url}: {reply.status} {found.get('detail', '')}"
-        raise OutcomeUnknown(told, "Send it again") if found.get("retry") == "same_id" else Rejected(told)
+        if reply.ok or (body is not None and document.get("happened") == "no"):
+            return document
+        message = f"{url}: {reply.status} {document.get('detail', '')}"
+        raise OutcomeUnknown(message, "Send it again") if document.get("retry") == "same_id" else Rejected(message)
 
 
 @asynccontextmanager
@@ -55,6 +62,7 @@ async def gateway_at(url: str, place: LoadTarget) -> AsyncIterator[HttpBackend]:
     """Open an HTTP session with the gateway at `url`. Raises Rejected if no gateway answers there."""
     token = "" if place.certificate is None else client_tls(place.certificate).token
     async with aiohttp.ClientSession(
+        # A limit of 0 allows any number of connections.
         connector=aiohttp.TCPConnector(limit=0),
         headers={"Authorization": f"Bearer {token}"} if token else None,
         timeout=aiohttp.ClientTimeout(place.deadline_s),

@@ -7,7 +7,8 @@ import math
 from typing import Final
 from xml.sax.saxutils import escape
 
-_STEPS: Final = (1.0, 2.0, 2.5, 5.0, 10.0)
+# The distance between two ticks is one of these numbers times a power of ten.
+_ROUND_STEPS: Final = (1.0, 2.0, 2.5, 5.0, 10.0)
 
 
 def ticks(top: float, *, count_max: int) -> list[float]:
@@ -15,7 +16,8 @@ def ticks(top: float, *, count_max: int) -> list[float]:
     if top <= 0:
         return [0.0, 1.0]
     power = 10.0 ** math.floor(math.log10(top / count_max))
-    candidates = (step * scale for scale in (power, power * 10) for step in _STEPS)
+    candidates = (step * scale for scale in (power, power * 10) for step in _ROUND_STEPS)
+    # Take the smallest step that fits. Rounding to 9 decimals removes floating-point error.
     step = next(step for step in candidates if math.ceil(round(top / step, 9)) <= count_max)
     return [round(step * number, 9) for number in range(math.ceil(round(top / step, 9)) + 1)]
 
@@ -37,6 +39,7 @@ def seconds_label(value: float) -> str:
     return f"{value:g} s"
 
 
+# The width of every SVG chart, in pixels.
 WIDTH: Final = 960
 
 _LIGHT: Final = {
@@ -67,6 +70,7 @@ _DARK: Final = {
     "caught_up": "#4fd093",
     "paid": "#b4c0cc",
 }
+# The values of `MarkKind` in timeline.py. Each is a CSS class, and a key in the two tables of colours.
 _MARK_KINDS: Final = ("killed", "elected", "started", "caught_up", "paid")
 
 
@@ -89,9 +93,9 @@ text {{ font: 12px system-ui, -apple-system, "Segoe UI", "DejaVu Sans", sans-ser
 .silence {{ fill-opacity: 0.12; }}
 .band {{ fill-opacity: 0.75; }}
 .gap-name {{ paint-order: stroke; stroke-width: 5px; stroke-linejoin: round; }}
-{_colours(_LIGHT)}
+{_colour_rules(_LIGHT)}
 @media screen and (prefers-color-scheme: dark) {{
-{_colours(_DARK)}
+{_colour_rules(_DARK)}
 }}
 </style>
 <rect class="page" width="{WIDTH}" height="{height}"/>
@@ -99,7 +103,8 @@ text {{ font: 12px system-ui, -apple-system, "Segoe UI", "DejaVu Sans", sans-ser
 <text class="subtitle quiet" x="24" y="58">{escape(subtitle)}</text>"""
 
 
-def _colours(colours: dict[str, str]) -> str:
+def _colour_rules(colours: dict[str, str]) -> str:
+    """Return the CSS rules that apply one table of colours."""
     rules = [f".{name} {{ fill: {colours[name]}; }}" for name in ("page", "ink", "quiet")]
     rules += [f".{name} {{ stroke: {colours[name]}; }}" for name in ("grid", "axis")]
     rules += [f".area {{ fill: {colours['bar']}; }} .outline {{ stroke: {colours['bar']}; }}"]

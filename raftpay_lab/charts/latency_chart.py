@@ -13,24 +13,29 @@ from raftpay_lab.charts.canvas import head, seconds_label, text_at, ticks_within
 from raftpay_lab.charts.histogram import Latencies, merged, milliseconds, percentile_ms
 from raftpay_lab.charts.timeline import ChartMark, TimeSpan
 
+# The layout, in pixels. The first row starts at _TOP. In each row, the plot over time starts at _LEFT, and the
+# histogram's bars are to its right.
 _TOP: Final = 92
-_ROW: Final = 250
-_PLOT: Final = 176
+_ROW_HEIGHT: Final = 250
+_PLOT_HEIGHT: Final = 176
 _LEFT: Final = 78
-_MIDDLE: Final = 660
-_SHARES_LEFT: Final = 690
-_SHARES_RIGHT: Final = 830
+_TIME_PLOT_RIGHT: Final = 660
+_BARS_LEFT: Final = 690
+_BARS_RIGHT: Final = 830
 # The height in pixels of one bar in the latency distribution.
 _BAR: Final = 4
 # Maps each percentile that is drawn as a line to the opacity of that line.
 _LINES: Final = {0.5: 1.0, 0.99: 0.5}
-_NAMED: Final = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "p99.9": 0.999, "max": 1.0}
-_TEXT: Final = 13
+# Maps each label beside the histogram to its percentile.
+_LABELLED_PERCENTILES: Final = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "p99.9": 0.999, "max": 1.0}
+_TEXT_HEIGHT: Final = 13
 _SUBTITLE: Final = "How long calls took: lines for half of them and for 99 of 100, an area up to the slowest"
 
 
 @dataclass(frozen=True, slots=True)
 class LatencyRow:
+    """The measurements of one load. `marks` are events to show, such as a change of leader."""
+
     title: str
     slice_s: float
     # One latency histogram for each interval of `slice_s` seconds.
@@ -44,15 +49,16 @@ class LatencyRow:
     @property
     def silences(self) -> list[TimeSpan]:
         """Return the cluster's pauses: periods without any answer that last more than twice the p90 latency."""
-        found: list[TimeSpan] = []
+        gaps: list[TimeSpan] = []
         for number, latencies in enumerate(self.slices):
             if not latencies:
                 begin_s = number * self.slice_s
-                if found and found[-1].end_s == begin_s:
-                    begin_s = found.pop().start_s
-                found.append(TimeSpan(begin_s, (number + 1) * self.slice_s))
-        usual_ms = percentile_ms(merged(self.slices), 0.9) or 0.0
-        return [silence for silence in found if silence.length_s * 1000 > 2 * usual_ms]
+                # An empty slice right after another one extends that gap.
+                if gaps and gaps[-1].end_s == begin_s:
+                    begin_s = gaps.pop().start_s
+                gaps.append(TimeSpan(begin_s, (number + 1) * self.slice_s))
+        p90_ms = percentile_ms(merged(self.slices), 0.9) or 0.0
+        return [silence for silence in gaps if silence.length_s * 1000 > 2 * p90_ms]
 
 
 class _Frame:
@@ -60,37 +66,39 @@ class _Frame:
 
     def __init__(self, row: LatencyRow, top: float, low_ms: float, high_ms: float) -> None:
         self.top = top
-        self.bottom = top + _PLOT
+        self.bottom = top + _PLOT_HEIGHT
         self._end_s = row.end_s
         self._low = math.log10(low_ms)
         self._high = math.log10(high_ms)
 
     def x(self, at_s: float) -> float:
-        return _LEFT + min(max(at_s / self._end_s, 0.0), 1.0) * (_MIDDLE - _LEFT)
+        return _LEFT + min(max(at_s / self._end_s, 0.0), 1.0) * (_TIME_PLOT_RIGHT - _LEFT)
 
     def y(self, latency_ms: float) -> float:
         share = (math.log10(latency_ms) - self._low) / (self._high - self._low)
-        return self.bottom - min(max(share, 0.0), 1.0) * _PLOT
+        return self.bottom - min(max(share, 0.0), 1.0) * _PLOT_HEIGHT
 
 
 def render_latencies(rows: Sequence[LatencyRow], *, title: str) -> str:
-    parts = [head(title, _SUBTITLE, height=_TOP + _ROW * len(rows))]
+    """Return the latency chart as the text of a complete SVG file."""
+    parts = [head(title, _SUBTITLE, height=_TOP + _ROW_HEIGHT * len(rows))]
     for number, row in enumerate(rows):
-        parts.extend(_row(row, _TOP + number * _ROW))
+        parts.extend(_row(row, _TOP + number * _ROW_HEIGHT))
     return "\n".join([*parts, "</svg>"]) + "\n"
 
 
 def _row(row: LatencyRow, top: float) -> list[str]:
+    """Return the SVG elements of one load's row, whose title is at the height `top`."""
     total = merged(row.slices)
     parts = [text_at(_LEFT, top, row.title, "label ink", "start")]
     if not total:
         return [*parts, text_at(_LEFT, top + 24, "nothing was answered", "quiet", "start")]
-    scale = _scale(milliseconds(min(total)), milliseconds(max(total)))
+    scale = _log_ticks(milliseconds(min(total)), milliseconds(max(total)))
     frame = _Frame(row, top + 14, scale[0], scale[-1])
-    return [*parts, *_axes(frame, row, scale), *_over_time(frame, row), *_marks(frame, row), *_shares(frame, total)]
+    return [*parts, *_axes(frame, row, scale), *_over_time(frame, row), *_marks(frame, row), *_histogram(frame, total)]
 
 
-def _scale(low_ms: float, high_ms: float) -> list[float]:
+def _log_ticks(low_ms: float, high_ms: float) -> list[float]:
     """Return the ticks of a logarithmic axis (1, 2, 5, 10 and so on) that covers `low_ms` to `high_ms`."""
     powers = range(math.floor(math.log10(low_ms)), math.ceil(math.log10(high_ms)) + 1)
     steps = [round(digit * 10.0**power, 9) for power in powers for digit in (1, 2, 5)]
@@ -104,24 +112,27 @@ def _axes(frame: _Frame, row: LatencyRow, scale: Sequence[float]) -> list[str]:
     for latency_ms in scale:
         y = frame.y(latency_ms)
         kind = "axis" if latency_ms == scale[0] else "grid"
-        parts.append(f'<line class="{kind}" x1="{_LEFT}" y1="{y:.1f}" x2="{_SHARES_RIGHT}" y2="{y:.1f}"/>')
+        parts.append(f'<line class="{kind}" x1="{_LEFT}" y1="{y:.1f}" x2="{_BARS_RIGHT}" y2="{y:.1f}"/>')
         # A long axis gets labels only at powers of ten, so that the labels do not crowd each other.
         if len(scale) <= 8 or f"{latency_ms:e}".startswith("1.0"):
             label = seconds_label(latency_ms / 1000) if latency_ms >= 1000 else f"{latency_ms:g} ms"
             parts.append(text_at(_LEFT - 10, y + 4, label, "tick quiet", "end"))
     for at_s in ticks_within(row.end_s, count_max=8):
         parts.append(text_at(frame.x(at_s), frame.bottom + 18, seconds_label(at_s), "tick quiet", "middle"))
-    parts.append(text_at((_SHARES_LEFT + _SHARES_RIGHT) / 2, frame.bottom + 18, "calls", "quiet", "middle"))
+    parts.append(text_at((_BARS_LEFT + _BARS_RIGHT) / 2, frame.bottom + 18, "calls", "quiet", "middle"))
     return parts
 
 
 def _over_time(frame: _Frame, row: LatencyRow) -> list[str]:
-    """Draw the latencies over time as step lines, leaving a hole where no call was answered."""
+    """Draw p50 and p99 over time as step lines, shade from p50 up to the slowest call, and shade the pauses.
+
+    The lines have a hole where no call was answered.
+    """
     parts = []
     for silence in row.silences:
         left = frame.x(silence.start_s)
         right = frame.x(silence.end_s)
-        size = f'x="{left:.1f}" y="{frame.top:.1f}" width="{right - left:.1f}" height="{_PLOT}"'
+        size = f'x="{left:.1f}" y="{frame.top:.1f}" width="{right - left:.1f}" height="{_PLOT_HEIGHT}"'
         parts.append(f'<rect class="silence" {size}/>')
     for number, latencies in enumerate(row.slices):
         if latencies:
@@ -138,6 +149,7 @@ def _over_time(frame: _Frame, row: LatencyRow) -> list[str]:
             if latency_ms is not None:
                 left = frame.x(number * row.slice_s)
                 right = frame.x((number + 1) * row.slice_s)
+                # In an SVG path, M starts a new line, L continues the line, and H draws horizontally.
                 path.append(f"{'L' if is_drawing else 'M'}{left:.1f} {frame.y(latency_ms):.1f}H{right:.1f}")
             is_drawing = latency_ms is not None
         parts.append(f'<path class="outline" stroke-opacity="{opacity}" d="{"".join(path)}"/>')
@@ -148,33 +160,33 @@ def _marks(frame: _Frame, row: LatencyRow) -> list[str]:
     parts = []
     for mark in row.marks:
         x = frame.x(mark.at_s)
-        is_left = x > (_LEFT + _MIDDLE) / 2
+        is_label_left = x > (_LEFT + _TIME_PLOT_RIGHT) / 2
         parts.append(f'<line class="mark {mark.kind}" x1="{x:.1f}" y1="{frame.top}" x2="{x:.1f}" y2="{frame.bottom}"/>')
         text = f"{mark.label} · {mark.at_s:.1f} s"
-        x, anchor = (x - 5, "end") if is_left else (x + 5, "start")
+        x, anchor = (x - 5, "end") if is_label_left else (x + 5, "start")
         parts.append(text_at(x, frame.top + 12, text, f"label {mark.kind}", anchor))
     return parts
 
 
-def _shares(frame: _Frame, total: Latencies) -> list[str]:
+def _histogram(frame: _Frame, total: Latencies) -> list[str]:
     """Draw the latency histogram and label its percentiles. Bar lengths are logarithmic, to keep rare calls visible."""
-    bars: dict[int, int] = {}
+    calls_by_bar: dict[int, int] = {}
     for step, calls in total.items():
-        place = int((frame.bottom - frame.y(milliseconds(step))) / _BAR)
-        bars[place] = bars.get(place, 0) + calls
-    longest = math.log10(1 + max(bars.values()))
+        bar = int((frame.bottom - frame.y(milliseconds(step))) / _BAR)
+        calls_by_bar[bar] = calls_by_bar.get(bar, 0) + calls
+    longest = math.log10(1 + max(calls_by_bar.values()))
     parts = []
-    for place, calls in sorted(bars.items()):
-        width = math.log10(1 + calls) / longest * (_SHARES_RIGHT - _SHARES_LEFT)
-        size = f'x="{_SHARES_LEFT}" y="{frame.bottom - (place + 1) * _BAR:.1f}" width="{width:.1f}" height="{_BAR}"'
+    for bar, calls in sorted(calls_by_bar.items()):
+        width = math.log10(1 + calls) / longest * (_BARS_RIGHT - _BARS_LEFT)
+        size = f'x="{_BARS_LEFT}" y="{frame.bottom - (bar + 1) * _BAR:.1f}" width="{width:.1f}" height="{_BAR}"'
         parts.append(f'<rect class="area" {size}/>')
-    lowest = frame.bottom + _TEXT
-    for name, share in _NAMED.items():
+    label_y = frame.bottom + _TEXT_HEIGHT
+    for name, share in _LABELLED_PERCENTILES.items():
         latency_ms = percentile_ms(total, share)
         assert latency_ms is not None
         # Move each label up far enough that it does not overlap the previous one.
-        lowest = min(frame.y(latency_ms) + 4, lowest - _TEXT)
-        parts.append(text_at(_SHARES_RIGHT + 8, lowest, f"{name} {short_ms(latency_ms)}", "tick ink", "start"))
+        label_y = min(frame.y(latency_ms) + 4, label_y - _TEXT_HEIGHT)
+        parts.append(text_at(_BARS_RIGHT + 8, label_y, f"{name} {short_ms(latency_ms)}", "tick ink", "start"))
     return parts
 
 

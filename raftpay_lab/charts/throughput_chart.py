@@ -12,21 +12,24 @@ from raftpay_lab.charts.canvas import WIDTH, head, rate_label, seconds_label, te
 from raftpay_lab.charts.timeline import Band, ChartMark, Series, TimeSpan
 
 HEIGHT: Final = 460
-# More labels would crowd out the plot, so earlier events get only their line.
+# Only this many of the latest events get a label, because more would crowd out the plot. The others get only a line.
 LABELS_MAX: Final = 8
+# The edges of the plot. All positions and sizes are in pixels.
 _LEFT: Final = 78
 _RIGHT: Final = WIDTH - 28
 _BOTTOM: Final = HEIGHT - 58
 # The pixels reserved at the top of the chart for the title and subtitle.
-_HEAD: Final = 74
-_LABEL_ROW: Final = 19
-_BAND: Final = 24
+_HEADER_HEIGHT: Final = 74
+_LABEL_ROW_HEIGHT: Final = 19
+_BAND_HEIGHT: Final = 24
 # The assumed width in pixels of one character in a 12 px sans-serif font, slightly above the average.
-_CHARACTER: Final = 6.7
+_CHARACTER_WIDTH: Final = 6.7
 _LABEL_GAP: Final = 5
 
 
 class PlacedLabel(NamedTuple):
+    """An event's label with its position. `x` is the position of the event's vertical line."""
+
     mark: ChartMark
     x: float
     text: str
@@ -68,18 +71,19 @@ def render(
     """
     rate_ticks = ticks(max(series.rates), count_max=5)
     ordered = sorted(marks, key=lambda mark: mark.at_s)
+    # The plot's top depends on how many rows the labels need. So place them first, with a frame that only gives x.
     labels = place_labels(ordered[-LABELS_MAX:], lambda at_s: PlotFrame(0, series.end_s, 1).x(at_s))
     rows = 1 + max((label.row for label in labels), default=0)
-    frame = PlotFrame(_HEAD + rows * _LABEL_ROW + 8, series.end_s, rate_ticks[-1])
+    frame = PlotFrame(_HEADER_HEIGHT + rows * _LABEL_ROW_HEIGHT + 8, series.end_s, rate_ticks[-1])
     parts = [
-        head(title, subtitle, height=HEIGHT + len(bands) * _BAND),
+        head(title, subtitle, height=HEIGHT + len(bands) * _BAND_HEIGHT),
         _axes(frame, series, rate_ticks, since, unit),
-        _shade(frame, silence) if silence is not None else "",
+        _outage_shading(frame, silence) if silence is not None else "",
         _bars(frame, series),
-        _gap_name(frame, silence) if silence is not None else "",
-        *(_unlabelled(frame, mark) for mark in ordered[:-LABELS_MAX]),
+        _outage_label(frame, silence) if silence is not None else "",
+        *(_unlabelled_mark(frame, mark) for mark in ordered[:-LABELS_MAX]),
         *(_label(frame, label) for label in labels),
-        *(_band(frame, HEIGHT + number * _BAND, band) for number, band in enumerate(bands)),
+        *(_band(frame, HEIGHT + number * _BAND_HEIGHT, band) for number, band in enumerate(bands)),
         "</svg>",
     ]
     return "\n".join(part for part in parts if part) + "\n"
@@ -95,22 +99,28 @@ def place_labels(marks: Sequence[ChartMark], x_of: Callable[[float], float]) -> 
     ordered = sorted(marks, key=lambda mark: mark.at_s)
     texts = [f"{mark.label} · {mark.at_s:.2f} s" for mark in ordered]
     xs = [x_of(mark.at_s) for mark in ordered]
-    widths = [_LABEL_GAP + len(text) * _CHARACTER for text in texts]
-    turns_at = len(ordered)
+    widths = [_LABEL_GAP + len(text) * _CHARACTER_WIDTH for text in texts]
+    # Find the first label that goes to the left of its line. Going backwards, a label must do so if it would cross the
+    # plot's right edge, or the line of a label that goes to the left.
+    first_left = len(ordered)
     edge = float(_RIGHT)
-    while turns_at > 0 and xs[turns_at - 1] + widths[turns_at - 1] > edge:
-        turns_at -= 1
-        edge = xs[turns_at]
+    while first_left > 0 and xs[first_left - 1] + widths[first_left - 1] > edge:
+        first_left -= 1
+        edge = xs[first_left]
     rows: dict[int, int] = {}
-    spans: dict[int, tuple[float, float]] = {}
-    for number in (*reversed(range(turns_at)), *range(turns_at, len(ordered))):
-        is_left = number >= turns_at
-        span = (xs[number] - widths[number], xs[number]) if is_left else (xs[number], xs[number] + widths[number])
-        below = [rows[other] for other in rows if spans[other][0] <= span[1] and span[0] <= spans[other][1]]
-        rows[number] = max(below, default=-1) + 1
-        spans[number] = span
+    x_ranges: dict[int, tuple[float, float]] = {}
+    # Give each label the row above all placed labels that it overlaps. Labels that extend to the right are placed from
+    # right to left, and the others from left to right.
+    for number in (*reversed(range(first_left)), *range(first_left, len(ordered))):
+        is_left = number >= first_left
+        x_range = (xs[number] - widths[number], xs[number]) if is_left else (xs[number], xs[number] + widths[number])
+        overlapped_rows = [
+            rows[other] for other in rows if x_ranges[other][0] <= x_range[1] and x_range[0] <= x_ranges[other][1]
+        ]
+        rows[number] = max(overlapped_rows, default=-1) + 1
+        x_ranges[number] = x_range
     return [
-        PlacedLabel(mark, xs[number], texts[number], rows[number], number >= turns_at)
+        PlacedLabel(mark, xs[number], texts[number], rows[number], number >= first_left)
         for number, mark in enumerate(ordered)
     ]
 
@@ -148,7 +158,7 @@ def _bars(frame: PlotFrame, series: Series) -> str:
     return f'<polygon class="area" points="{corners}"/>\n<polyline class="outline" points="{line}"/>'
 
 
-def _shade(frame: PlotFrame, silence: TimeSpan) -> str:
+def _outage_shading(frame: PlotFrame, silence: TimeSpan) -> str:
     left = frame.x(silence.start_s)
     right = frame.x(silence.end_s)
     return (
@@ -157,11 +167,11 @@ def _shade(frame: PlotFrame, silence: TimeSpan) -> str:
     )
 
 
-def _gap_name(frame: PlotFrame, silence: TimeSpan) -> str:
+def _outage_label(frame: PlotFrame, silence: TimeSpan) -> str:
     left = frame.x(silence.start_s)
     right = frame.x(silence.end_s)
     name = f"{silence.length_s * 1000:.0f} ms"
-    if len(name) * _CHARACTER + 4 <= right - left:
+    if len(name) * _CHARACTER_WIDTH + 4 <= right - left:
         return text_at((left + right) / 2, frame.top + 18, name, "gap-name", "middle")
     # The shaded outage is narrower than its label, so the label goes to the right of it.
     return text_at(right + 5, frame.top + 18, f"← {name}", "gap-name", "start")
@@ -169,7 +179,7 @@ def _gap_name(frame: PlotFrame, silence: TimeSpan) -> str:
 
 def _label(frame: PlotFrame, label: PlacedLabel) -> str:
     kind = str(label.mark.kind)
-    y = frame.top - 8 - label.row * _LABEL_ROW
+    y = frame.top - 8 - label.row * _LABEL_ROW_HEIGHT
     x = label.x - _LABEL_GAP if label.is_left else label.x + _LABEL_GAP
     return (
         f'<line class="mark {kind}" x1="{label.x:.1f}" y1="{y - 10:.1f}" x2="{label.x:.1f}" y2="{_BOTTOM}"/>\n'
@@ -177,8 +187,8 @@ def _label(frame: PlotFrame, label: PlacedLabel) -> str:
     )
 
 
-def _unlabelled(frame: PlotFrame, mark: ChartMark) -> str:
-    """Draw an event's line alone. A browser shows the name when the pointer is on it."""
+def _unlabelled_mark(frame: PlotFrame, mark: ChartMark) -> str:
+    """Draw only an event's line. A browser shows the event's label when the pointer is on the line."""
     x = frame.x(mark.at_s)
     return (
         f'<line class="mark {mark.kind}" x1="{x:.1f}" y1="{frame.top:.1f}" x2="{x:.1f}" y2="{_BOTTOM}">'
@@ -187,6 +197,7 @@ def _unlabelled(frame: PlotFrame, mark: ChartMark) -> str:
 
 
 def _band(frame: PlotFrame, top: float, band: Band) -> str:
+    """Draw one row below the plot: its name, and a bar for each of its periods."""
     parts = [
         text_at(_LEFT - 10, top + 12, band.name, "tick quiet", "end"),
         f'<line class="grid" x1="{_LEFT}" y1="{top + 8}" x2="{_RIGHT}" y2="{top + 8}"/>',

@@ -16,6 +16,7 @@ from msgspec import Struct
 
 # The narrowest time bucket of a throughput chart. Narrower ones would show single batches rather than a rate.
 BUCKET_MIN_S: Final = 0.05
+# A bucket's width is one of these numbers times a power of ten.
 _BUCKET_STEPS: Final = (1.0, 1.2, 1.5, 2.0, 2.5, 3.0, 4.0, 5.0, 6.0, 8.0)
 
 
@@ -47,6 +48,12 @@ class PaymentPace(Struct, frozen=True):
 
 
 class MarkKind(StrEnum):
+    """The kinds of event that a chart can mark. The kind selects the mark's colour and symbol.
+
+    The names are the demo's steps: the leader is killed, another node is elected, the killed node is started and
+    catches up, and all payments are paid. The drills reuse the kinds for their own events.
+    """
+
     KILLED = "killed"
     ELECTED = "elected"
     STARTED = "started"
@@ -97,6 +104,7 @@ def longest_gap(acks: Sequence[Ack]) -> TimeSpan | None:
 
 def gap_around(acks: Sequence[Ack], span: TimeSpan) -> TimeSpan | None:
     """Return the longest gap between acknowledgements that overlaps `span`. `acks` must be sorted by time."""
+    # Take the acknowledgements within `span`, and the nearest one on each side of it.
     first = bisect_right(acks, span.start_s, key=lambda ack: ack.at_s)
     end = bisect_left(acks, span.end_s, key=lambda ack: ack.at_s)
     return longest_gap(acks[max(0, first - 1) : end + 1])
@@ -108,9 +116,9 @@ def failover_gap(acks: Sequence[Ack], *, killed_s: float, elected_s: float) -> T
     The gap can start after the kill, because the dead leader's last answers may still be in flight. If nothing was
     acknowledged before the kill, a gap starts at time 0. Return None if nothing was acknowledged after the election.
     """
-    begin = [Ack(0.0, 0, 0.0)] if all(ack.at_s > killed_s for ack in acks) else []
-    touching = [gap for gap in gaps([*begin, *acks]) if gap.end_s > killed_s and gap.start_s <= elected_s]
-    longest = max(touching, key=lambda gap: gap.length_s, default=None)
+    start_ack = [Ack(0.0, 0, 0.0)] if all(ack.at_s > killed_s for ack in acks) else []
+    overlapping = [gap for gap in gaps([*start_ack, *acks]) if gap.end_s > killed_s and gap.start_s <= elected_s]
+    longest = max(overlapping, key=lambda gap: gap.length_s, default=None)
     # The outage has ended only if something was acknowledged after the election.
     if longest is None or all(ack.at_s < elected_s for ack in acks):
         return None
@@ -166,6 +174,9 @@ def throughput(acks: Sequence[Ack], *, bucket_s: float, end_s: float) -> Series:
 
 def merged(series: Series, *, buckets_max: int) -> Series:
     """Return the series with adjacent buckets combined, so that it has at most `buckets_max` buckets."""
-    count = math.ceil(len(series.counts) / buckets_max)
-    counts = [sum(series.counts[first : first + count]) for first in range(0, len(series.counts), count)]
-    return Series(series.bucket_s * count, counts)
+    buckets_per_group = math.ceil(len(series.counts) / buckets_max)
+    counts = [
+        sum(series.counts[first : first + buckets_per_group])
+        for first in range(0, len(series.counts), buckets_per_group)
+    ]
+    return Series(series.bucket_s * buckets_per_group, counts)
