@@ -24,13 +24,16 @@ _ELECTION_POLL_S: Final = 0.005
 class FailoverMoments:
     """Records which leader was killed, which node succeeded it, and when each step of the failover happened."""
 
+    # `LeaderKiller.run` fills these fields step by step. "" and 0 stand for a step that has not happened yet.
     killed: str = ""
     # The term in which the killed node was the leader.
     term_before: int = 0
     killed_at: float = 0.0
     elected: str = ""
+    # The term in which `elected` became the leader.
     term: int = 0
     elected_at: float = 0.0
+    # When the killed node was started again.
     started_at: float = 0.0
     caught_up_at: float = 0.0
 
@@ -82,7 +85,9 @@ class LeaderKiller:
         return moments
 
     def _kill(self) -> FailoverMoments:
-        def kill() -> FailoverMoments | None:
+        """Wait until a node confirms that it is the leader, and kill that node."""
+
+        def try_kill() -> FailoverMoments | None:
             self._check_abandoned()
             leader = self._cluster.leader()
             status = None if leader is None else self._cluster.probe(leader, timeout_s=_PROBE_TIMEOUT_S)
@@ -92,15 +97,17 @@ class LeaderKiller:
             self._cluster.kill(status.name)
             return moments
 
-        return self._cluster.wait(kill, ELECTION_TIMEOUT_S, "no node leads", pause_s=_ELECTION_POLL_S)
+        return self._cluster.wait(try_kill, ELECTION_TIMEOUT_S, "no node leads", pause_s=_ELECTION_POLL_S)
 
     def _await_election(self, moments: FailoverMoments) -> None:
-        def elected() -> NodeStatus | None:
+        """Wait until another node leads in a later term, and record that in `moments`."""
+
+        def new_leader() -> NodeStatus | None:
             leading = (status for status in self._survivors(moments) if status.role == "leader")
             return next((status for status in leading if status.term > moments.term_before), None)
 
         complaint = f"no leader was elected after {moments.killed}"
-        status = self._cluster.wait(elected, ELECTION_TIMEOUT_S, complaint, pause_s=_ELECTION_POLL_S)
+        status = self._cluster.wait(new_leader, ELECTION_TIMEOUT_S, complaint, pause_s=_ELECTION_POLL_S)
         moments.elected = status.name
         moments.term = status.term
         moments.elected_at = time.monotonic()
@@ -110,8 +117,9 @@ class LeaderKiller:
 
         def has_caught_up() -> bool | None:
             committed = max((status.commit_index for status in self._survivors(moments)), default=None)
-            back = self._cluster.probe(moments.killed, timeout_s=_PROBE_TIMEOUT_S)
-            return (committed is not None and back is not None and back.applied_index >= committed) or None
+            restarted = self._cluster.probe(moments.killed, timeout_s=_PROBE_TIMEOUT_S)
+            # `LocalCluster.wait` polls again only after None, not after False.
+            return (committed is not None and restarted is not None and restarted.applied_index >= committed) or None
 
         self._cluster.wait(has_caught_up, CATCH_UP_TIMEOUT_S, f"{moments.killed} has not caught up")
         moments.caught_up_at = time.monotonic()

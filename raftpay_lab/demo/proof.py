@@ -29,6 +29,8 @@ from raftpay_lab.drills.verification import (
 
 @dataclass(frozen=True, slots=True)
 class ObservedLedger:
+    """What `observe` has read from the nodes after the demo's payments."""
+
     # The result of looking up each id of the payment file on one node, in the order of `PaymentFile.ids`.
     looked_up: Sequence[TransferRecord | None]
     # The id of every payment found by scanning one node's whole ledger. A doubled id appears twice.
@@ -135,56 +137,60 @@ def prove(
     lines = payment_file.lines
     records = dict(zip(payment_file.ids, observed.looked_up, strict=True))
     tally = PaymentTally()
-    known = {line.id for line in lines}
+    valid_ids = {line.id for line in lines}
     for line in lines:
-        tally.enter(line, records[line.id])  # Notes whether the payment is missing or altered.
+        tally.compare_record(line, records[line.id])  # Notes whether the payment is missing or altered.
         tally.count(line)  # Adds the payment to the expected sums of its accounts.
     lost = tally.missing
     altered = tally.altered
     # `doubled` lists the ids that occur twice, and also any transfer that matches no valid line of the payment file.
-    doubled = too_many(observed.walked, known)
-    names = dict.fromkeys([*(account.id for account in observed.accounts), *tally.debits, *tally.credits])
-    unequal = tally.unequal(names, observed.accounts)
+    doubled = too_many(observed.walked, valid_ids)
+    account_ids = dict.fromkeys([*(account.id for account in observed.accounts), *tally.debits, *tally.credits])
+    unequal = tally.unequal(account_ids, observed.accounts)
     findings = [
         finding("every payment is there", lost, f"{len(lines):,} of {len(lines):,} looked up and found", "lost"),
         finding("each as the file has it", altered, "accounts, amounts and currencies equal", "differ"),
         finding("none is there twice", doubled, f"{len(observed.walked):,} transfers walked, all known", "too many"),
-        _counts({name: count - observed.notes for name, count in observed.counts.items()}, len(known)),
-        _refusals(payment_file.flaws, refused, records, flawed_count),
-        finding("balances = sums of the file", unequal, f"{len(names):,} accounts recomputed, all equal", "differ"),
-        _trial_balances(lines, observed.ledger_check),
+        _check_counts({name: count - observed.notes for name, count in observed.counts.items()}, len(valid_ids)),
+        _check_refusals(payment_file.flaws, refused, records, flawed_count),
+        finding(
+            "balances = sums of the file", unequal, f"{len(account_ids):,} accounts recomputed, all equal", "differ"
+        ),
+        _check_trial_balances(lines, observed.ledger_check),
         same_ledger("digests equal on every node", observed.ledger_check, "{} at index {:,}"),
     ]
     return Proof(len(lost), len(altered), len(doubled), findings)
 
 
-def _counts(counts: Mapping[str, int], distinct: int) -> DrillFinding:
+def _check_counts(counts: Mapping[str, int], distinct: int) -> DrillFinding:
+    """Check that each node has exactly `distinct` transfers. `counts` gives their numbers by node name."""
     wrong = [f"{name} has {count:,}" for name, count in counts.items() if count != distinct]
-    said = (
+    detail = (
         f"{distinct:,} on each of {len(counts)} nodes" if not wrong else f"{abbreviate(wrong)}; expected {distinct:,}"
     )
-    return DrillFinding("transfers = distinct payment ids", not wrong, said)
+    return DrillFinding("transfers = distinct payment ids", not wrong, detail)
 
 
-def _refusals(
+def _check_refusals(
     expected: Mapping[str, str],
     refused: Mapping[str, str],
     records: Mapping[str, TransferRecord | None],
     flawed_count: int,
 ) -> DrillFinding:
+    """Check that exactly the invalid lines (the keys of `expected`) were refused, and that none is in the ledger."""
     faults = {
-        "not refused": [name for name in expected if name not in refused],
-        "wrongly refused": [name for name in refused if name not in expected],
-        "wrongly accepted": [name for name in expected if records[name] is not None],
+        "not refused": [payment_id for payment_id in expected if payment_id not in refused],
+        "wrongly refused": [payment_id for payment_id in refused if payment_id not in expected],
+        "wrongly accepted": [payment_id for payment_id in expected if records[payment_id] is not None],
     }
     reasons = ", ".join(f"{count} {result}" for result, count in sorted(Counter(refused.values()).items()))
-    said = f"{len(refused):,} of {flawed_count:,} expected" + (f": {reasons}" if reasons else "")
-    said += "".join(f"; {fault}: {abbreviate(names)}" for fault, names in faults.items() if names)
+    detail = f"{len(refused):,} of {flawed_count:,} expected" + (f": {reasons}" if reasons else "")
+    detail += "".join(f"; {fault}: {abbreviate(ids)}" for fault, ids in faults.items() if ids)
     is_good = len(refused) == flawed_count and not any(faults.values())
-    return DrillFinding("flawed lines are refused, no others", is_good, said)
+    return DrillFinding("flawed lines are refused, no others", is_good, detail)
 
 
-def _trial_balances(paid: Sequence[SentPayment], ledger_check: ClusterCheck) -> DrillFinding:
+def _check_trial_balances(paid: Sequence[SentPayment], ledger_check: ClusterCheck) -> DrillFinding:
     """Check that the trial balance on every node is balanced, and matches the sums of the payment file."""
     sums: Counter[str] = Counter()
     for line in paid:
@@ -192,7 +198,8 @@ def _trial_balances(paid: Sequence[SentPayment], ledger_check: ClusterCheck) -> 
     wrong = [f"{name} (no answer)" for name in ledger_check.unreachable]
     for node in ledger_check.nodes:
         posted = Counter({line.currency: line.debits_posted for line in node.totals.totals} if node.totals else {})
+        # Subtracting Counters keeps only positive differences, so subtract in both directions.
         unequal = {*(posted - sums), *(sums - posted), *(line.currency for line in node.unbalanced)}
         wrong += [f"{node.name} {currency}" for currency in sorted(unequal)]
-    said = f"{len(ledger_check.nodes)} nodes, {len(sums)} currencies"
-    return finding("ledger balanced on every node", wrong, said, "unbalanced")
+    detail = f"{len(ledger_check.nodes)} nodes, {len(sums)} currencies"
+    return finding("ledger balanced on every node", wrong, detail, "unbalanced")

@@ -1,6 +1,8 @@
 """Computes the demo's result, which is written to result.json and shown as tables. The module does no I/O.
 
 The field names of the Structs are part of the file format: add new fields, but never rename one.
+
+runner.py calls `conclude` with what it measured (`DemoObservations`) and with the outcome of the checks (`Proof`).
 """
 
 from collections.abc import Sequence
@@ -43,6 +45,7 @@ class DemoSetting(Struct, frozen=True):
     workers: int
     # The number of payments in each request.
     batch: int
+    # The number of processors of the machine.
     processors: int
 
 
@@ -55,8 +58,10 @@ class FailoverTimes(Struct, frozen=True):
     elected: str
     elected_term: int
     elected_s: float
+    # When the killed node was started again.
     started_s: float
     caught_up_s: float
+    # When the last payment was acknowledged.
     paid_s: float
     # The outage: the longest gap between acknowledgements that overlaps the time from kill to election, if any.
     silence: TimeSpan | None
@@ -65,7 +70,7 @@ class FailoverTimes(Struct, frozen=True):
 
 
 class Rates(Struct, frozen=True):
-    """The payments acknowledged per second, overall and in each phase of the failover."""
+    """The payments acknowledged per second, overall and in each phase. A phase without duration has None."""
 
     overall: float | None
     before: float | None
@@ -85,6 +90,7 @@ class Latency(Struct, frozen=True):
 class DemoResult(Struct, frozen=True):
     """The complete result of a demo, as it is written to result.json."""
 
+    # Whether every check in `findings` passed.
     is_good: bool
     setting: DemoSetting
     began_at: str
@@ -94,6 +100,7 @@ class DemoResult(Struct, frozen=True):
     longest_gap_ms: float | None
     payments_per_s: Rates
     batch_latency: Latency
+    # The numbers of payments that were accepted, that were refused, and that were made invalid on purpose.
     acknowledged: int
     refused: int
     refused_expected: int
@@ -101,7 +108,9 @@ class DemoResult(Struct, frozen=True):
     altered: int
     doubled: int
     findings: list[DrillFinding]
+    # The ledger's trial balance, with one line for each currency.
     books: list[CurrencyTotals]
+    # Each node's ledger digest by node name, all taken at the log index `applied_index`.
     digests: dict[str, str]
     applied_index: int
     marks: list[ChartMark]
@@ -128,11 +137,11 @@ def conclude(observations: DemoObservations, proof: Proof, ledger_check: Cluster
     """Compute the demo's result. Times count from the first acknowledgement, to leave out process startup."""
     start_at = min(ack.at_s for ack in observations.acks)
     acks = [Ack(ack.at_s - start_at, ack.payments, ack.latency_s) for ack in observations.acks]
-    failover = _failover(observations, acks, start_at)
+    failover = _failover_times(observations, acks, start_at)
     marks = _marks(failover)
     end_s = max(mark.at_s for mark in marks)
     gap = longest_gap(acks)
-    findings = [_took_over(failover), *proof.findings]
+    findings = [_check_takeover(failover), *proof.findings]
     return DemoResult(
         is_good=all(finding.is_good for finding in findings),
         setting=observations.setting,
@@ -157,7 +166,7 @@ def conclude(observations: DemoObservations, proof: Proof, ledger_check: Cluster
     )
 
 
-def _failover(observations: DemoObservations, acks: Sequence[Ack], start_at: float) -> FailoverTimes:
+def _failover_times(observations: DemoObservations, acks: Sequence[Ack], start_at: float) -> FailoverTimes:
     moments = observations.moments
     has_installed = any(event.node == moments.killed and event.kind == "snapshot" for event in observations.events)
     killed_s, elected_s = moments.killed_at - start_at, moments.elected_at - start_at
@@ -186,19 +195,19 @@ def _marks(failover: FailoverTimes) -> list[ChartMark]:
     ]
 
 
-def _took_over(failover: FailoverTimes) -> DrillFinding:
+def _check_takeover(failover: FailoverTimes) -> DrillFinding:
     is_good = failover.elected != failover.killed and failover.elected_term > failover.killed_term
-    found = f"{failover.killed} led in term {failover.killed_term}, {failover.elected} in term {failover.elected_term}"
-    return DrillFinding("another node took over", is_good, found)
+    detail = f"{failover.killed} led in term {failover.killed_term}, {failover.elected} in term {failover.elected_term}"
+    return DrillFinding("another node took over", is_good, detail)
 
 
 def _rates(acks: Sequence[Ack], failover: FailoverTimes) -> Rates:
-    back_s = min(failover.caught_up_s, failover.paid_s)
+    recovered_s = min(failover.caught_up_s, failover.paid_s)
     return Rates(
         overall=rate(acks, TimeSpan(0.0, failover.paid_s)),
         before=rate(acks, TimeSpan(0.0, failover.killed_s)),
-        during=rate(acks, TimeSpan(failover.killed_s, back_s)),
-        after=rate(acks, TimeSpan(back_s, failover.paid_s)),
+        during=rate(acks, TimeSpan(failover.killed_s, recovered_s)),
+        after=rate(acks, TimeSpan(recovered_s, failover.paid_s)),
     )
 
 

@@ -29,6 +29,7 @@ from raftpay_lab.demo.proof import observe, prove, read_payment_file, read_refus
 from raftpay_lab.demo.result import DemoObservations, DemoResult, DemoSetting, conclude
 from raftpay_lab.sample import SampleOptions, SamplePaths, write_sample
 
+# This file marks a folder as a demo's. A running demo also holds a lock on it.
 MARKER_NAME: Final = ".raftpay-demo"
 _MARKER_TEXT: Final = "This folder belongs to `raftpay demo`, which clears away what it made here before.\n"
 CLUSTER_NAME: Final = "cluster"
@@ -113,6 +114,7 @@ class DemoOptions:
 
     @property
     def flawed(self) -> int:
+        """Return how many of the payments are made invalid on purpose."""
         return max(_FLAWED_MIN, self.payments // _FLAWED_EVERY)
 
     @property
@@ -137,6 +139,7 @@ class DemoListener:
 class _AckCollector:
     """Records each acknowledged batch, and reports the running total to the LeaderKiller and the DemoListener."""
 
+    # The number of payments in the file.
     total: int
     failover: LeaderKiller
     listener: DemoListener
@@ -157,8 +160,8 @@ def run_demo(options: DemoOptions, listener: DemoListener) -> DemoResult:
     """
     with locked_folder(options.out) as folder:
         listener.say(f"making {options.accounts:,} accounts and {options.payments:,} payments (seed {options.seed})")
-        size = SampleOptions(options.accounts, options.payments, options.seed, options.flawed)
-        sample = write_sample(folder, size)
+        sample_options = SampleOptions(options.accounts, options.payments, options.seed, options.flawed)
+        sample = write_sample(folder, sample_options)
         try:
             result = _run_on_cluster(options, listener, sample, folder / CLUSTER_NAME)
         except RaftpayError:
@@ -173,6 +176,7 @@ def run_demo(options: DemoOptions, listener: DemoListener) -> DemoResult:
 
 
 def render_chart(result: DemoResult) -> str:
+    """Return the demo's throughput chart as the text of an SVG file."""
     count = result.setting.payments
     gap = result.longest_gap_ms
     overall = result.payments_per_s.overall or 0.0
@@ -188,6 +192,7 @@ def render_chart(result: DemoResult) -> str:
 
 
 def _run_on_cluster(options: DemoOptions, listener: DemoListener, sample: SamplePaths, directory: Path) -> DemoResult:
+    """Start a cluster in `directory`, pay the sample while its leader is killed, check the ledger, and stop it."""
     began_at = datetime.datetime.now(tz=datetime.UTC).isoformat(timespec="seconds")
     listener.say(f"starting {options.nodes} nodes in {directory}")
     with LocalCluster(directory, nodes=options.nodes) as cluster:
@@ -195,7 +200,7 @@ def _run_on_cluster(options: DemoOptions, listener: DemoListener, sample: Sample
         listener.say(f"{leader} leads; opening {options.accounts:,} accounts")
         _open_accounts(options, cluster, sample)
         listener.say(f"paying {sample.payments} with {options.workers} workers, {options.batch} payments a request")
-        paying, moments, summary = _pay(options, listener, cluster, sample)
+        ack_collector, moments, summary = _pay(options, listener, cluster, sample)
         listener.say("all answered; checking the ledger against the file")
         payment_file = read_payment_file(sample.accounts, sample.payments)
         addresses = {name: cluster.address(name) for name in cluster.names}
@@ -214,15 +219,15 @@ def _run_on_cluster(options: DemoOptions, listener: DemoListener, sample: Sample
         processors=processors,
     )
     observations = DemoObservations(
-        setting, began_at, paying.seen, moments, summary.rejected, options.flawed, cluster.timeline()
+        setting, began_at, ack_collector.seen, moments, summary.rejected, options.flawed, cluster.timeline()
     )
     return conclude(observations, proof, observed.ledger_check)
 
 
 def _open_accounts(options: DemoOptions, cluster: LocalCluster, sample: SamplePaths) -> None:
     report = sample.accounts.with_name(f"accounts-{REFUSED_NAME}")
-    opening = PayOptions(sample.accounts, cluster.addresses, Noun.ACCOUNTS, batch=_ACCOUNTS_BATCH, report=report)
-    opened = pay_file(opening)
+    pay_options = PayOptions(sample.accounts, cluster.addresses, Noun.ACCOUNTS, batch=_ACCOUNTS_BATCH, report=report)
+    opened = pay_file(pay_options)
     if opened.created != options.accounts:
         raise LocalClusterError(
             f"{opened.created} of {options.accounts} accounts were opened ({opened.ending} {opened.trouble})".rstrip()
@@ -234,8 +239,8 @@ def _pay(
 ) -> tuple[_AckCollector, FailoverMoments, Summary]:
     """Send the payment file while the leader is killed and restarted. Return once both activities have finished."""
     failover = LeaderKiller(cluster, kill_at=options.payments // 3, start_at=options.payments * 2 // 3)
-    paying = _AckCollector(options.payments, failover, listener)
-    orders = PayOptions(
+    ack_collector = _AckCollector(options.payments, failover, listener)
+    pay_options = PayOptions(
         sample.payments,
         cluster.addresses,
         workers=options.workers,
@@ -247,14 +252,14 @@ def _pay(
     with ThreadPoolExecutor(max_workers=1, thread_name_prefix="raftpay-failover") as thread:
         try:
             # Start the thread inside the `try`, so that `finally` stops it even if Ctrl-C interrupts `submit`.
-            playing = thread.submit(failover.run)
-            summary = pay_file(orders, on_acknowledged=paying.on_acknowledged, on_notice=listener.say)
+            failover_future = thread.submit(failover.run)
+            summary = pay_file(pay_options, on_acknowledged=ack_collector.on_acknowledged, on_notice=listener.say)
             if summary.ending != "done":
-                if playing.done():
+                if failover_future.done():
                     # If the failover thread failed, raise its error, which is the likely reason that paying stopped.
-                    playing.result()
+                    failover_future.result()
                 raise NotCommitted(f"only {summary.lines} of {options.payments} lines were answered: {summary.trouble}")
-            return paying, playing.result(), summary
+            return ack_collector, failover_future.result(), summary
         finally:
             failover.abandon()
 

@@ -1,11 +1,14 @@
-"""Checks the calls that callers.py made to real processes for linearizability, with the simulator's checker.
+"""Checks that the calls which callers.py made to a real cluster are linearizable, for `raftpay drill faults`.
 
-That checker needs two things that it sees inside simulated nodes, and which are derived here from the outside:
+Linearizable means that the answers are those of one ledger which ran each call at some moment between its start and its
+end. All calls fill, drain or read one account, the *wallet*. The simulator's checker (`RequestHistory`) decides. It
+needs two things that it sees inside simulated nodes, and which are derived here from the outside:
 
 - The log. Its commands are the payments that the ledger has in the end, at the times of their records, and the attempts
   that were answered without making a payment, at the times in their answers.
-- The time of the state that a read saw. The wallet's totals grow with each payment, so they name the last payment that
-  the read saw. The read is placed as early as that payment and the answers before the read allow.
+- The time of the state that a read saw. The wallet's totals grow with each payment, so they identify the last payment
+  that the read saw. For example, after payments of 30 and 20, totals that add up to 30 mean that the read ran between
+  the two. The read is placed as early as that payment and the answers before the read allow.
 
 A wrong derivation cannot make a history pass, because the checker replays the log and compares every answer.
 """
@@ -35,7 +38,7 @@ from raftpay_lab.sim.checks.linearizability import Attempt, RecordedQuery, Reque
 from raftpay_lab.sim.trace import SimTrace, ViolationError
 
 LINEARIZABLE: Final = "the history of calls is linearizable"
-# Each call counts as one of these kinds. The keys are in report.json.
+# Maps each kind of call to its words in the finding, which lists the kinds in this order. The keys are in report.json.
 CALL_KINDS: Final = {
     "python_payments": "payments from Python",
     "worker_payments": "from blocking workers",
@@ -74,11 +77,11 @@ def verify_history(calls: Sequence[PaymentCall | ReadCall], addresses: Sequence[
 
 
 def check_history(calls: Sequence[PaymentCall | ReadCall], records: Sequence[TransferRecord]) -> HistoryVerdict:
-    """Check these calls against `records`, which are those of their payments that the ledger has afterwards."""
-    found = Counter(map(_kind_of, calls))
-    counts = {kind: found[kind] for kind in CALL_KINDS}
+    """Check these calls against `records`, the ledger's final records of those payments that took effect."""
+    tally = Counter(map(_kind_of, calls))
+    counts = {kind: tally[kind] for kind in CALL_KINDS}
     try:
-        _record(calls, records).audit(_log_of(calls, records), {})
+        _build_history(calls, records).audit(_log_of(calls, records), {})
     except ViolationError as error:
         return HistoryVerdict(DrillFinding(LINEARIZABLE, is_good=False, found=str(error)), counts)
     listed = ", ".join(f"{counts[kind]:,} {words}" for kind, words in CALL_KINDS.items())
@@ -93,12 +96,13 @@ def _kind_of(call: PaymentCall | ReadCall) -> str:
     return "resent_payments" if call.is_resent else f"{call.route}_payments"
 
 
-def _record(calls: Sequence[PaymentCall | ReadCall], records: Sequence[TransferRecord]) -> RequestHistory:
+def _build_history(calls: Sequence[PaymentCall | ReadCall], records: Sequence[TransferRecord]) -> RequestHistory:
     """Tell the checker of each call's beginning and end, in the order of real time. Raises ViolationError."""
     history = RequestHistory(SimTrace(lambda: 0.0), WindowSizes())
-    states = _states_of(records)
+    periods = _periods_by_total(records)
     attempts: dict[int, Attempt] = {}
     queries: dict[int, RecordedQuery] = {}
+    # Each moment is (time, whether the call ends then, index of the call).
     moments = [(call.began_ns, False, number) for number, call in enumerate(calls)]
     moments += [(call.ended_ns, True, number) for number, call in enumerate(calls)]
     for _, is_end, number in sorted(moments):
@@ -109,7 +113,7 @@ def _record(calls: Sequence[PaymentCall | ReadCall], records: Sequence[TransferR
             elif isinstance(call, PaymentCall):
                 attempts[number] = history.attempt(call.id)
             elif is_end:
-                _end_read(history, queries.pop(number), call, states)
+                _end_read(history, queries.pop(number), call, periods)
             else:
                 queries[number] = history.query(Operations.lookup_accounts, _WALLET_LOOKUP)
         except ViolationError as error:
@@ -118,6 +122,7 @@ def _record(calls: Sequence[PaymentCall | ReadCall], records: Sequence[TransferR
 
 
 def _end_payment(history: RequestHistory, attempt: Attempt, call: PaymentCall) -> None:
+    """Tell the checker how a payment ended: with a result from the ledger, as failed, or with an unknown outcome."""
     answer = call.answer
     if answer.result is None:
         history.refused(attempt, is_unknown=answer.told is Told.UNKNOWN)
@@ -128,8 +133,8 @@ def _end_payment(history: RequestHistory, attempt: Attempt, call: PaymentCall) -
     history.answered(attempt, BatchReply(answer.time, bytes([answer.result])))
 
 
-def _states_of(records: Sequence[TransferRecord]) -> dict[int, tuple[int, float]]:
-    """Return for each sum of the wallet's debits and credits the times at which it began and ended to be true."""
+def _periods_by_total(records: Sequence[TransferRecord]) -> dict[int, tuple[int, float]]:
+    """Map each value that the wallet's debits plus credits have had to the ledger times at which it began and ended."""
     in_order = sorted(records, key=lambda record: record.timestamp)
     sums = accumulate((record.amount for record in in_order), initial=0)
     begins = [_OPENED_AT, *(record.timestamp for record in in_order)]
@@ -137,10 +142,13 @@ def _states_of(records: Sequence[TransferRecord]) -> dict[int, tuple[int, float]
 
 
 def _end_read(
-    history: RequestHistory, query: RecordedQuery, call: ReadCall, states: Mapping[int, tuple[int, float]]
+    history: RequestHistory, query: RecordedQuery, call: ReadCall, periods: Mapping[int, tuple[int, float]]
 ) -> None:
+    """Tell the checker what a read returned, and the earliest ledger time at which it can have seen those totals."""
     # Totals that were never true fit no time. The replay then reports what the read should have seen.
-    begins, ends = states.get(call.debits + call.credits, (_OPENED_AT, math.inf))
+    begins, ends = periods.get(call.debits + call.credits, (_OPENED_AT, math.inf))
+    # `query.floor` is the latest ledger time that was in any answer before the read began. If the totals had changed by
+    # then, the read is stale, and the checker rejects the time `begins`.
     time = max(begins, query.floor) if query.floor < ends else begins
     wallet = replace(_EMPTY_WALLET, debits_posted=call.debits, credits_posted=call.credits)
     history.seen(query, encode_response(0, [wallet]), time=time, index=0)
@@ -162,8 +170,9 @@ def _log_of(calls: Sequence[PaymentCall | ReadCall], records: Sequence[TransferR
     commands = [Command(_OPENED_AT - 1, [CreateAccounts([BANK, WALLET])])]
     for time, transfer_id in attempts:
         commands.append(Command(time, [CreateTransfers([wallet_transfer(transfer_id, payments[transfer_id].amount)])]))
-    head = REGULAR + bytes([COMMAND_VERSION])
+    # An ordinary entry's payload starts with its kind and its command version.
+    payload_prefix = REGULAR + bytes([COMMAND_VERSION])
     return {
-        index: CommittedEntry(term=1, payload=head + msgspec.msgpack.encode(command), commit_term=1)
+        index: CommittedEntry(term=1, payload=payload_prefix + msgspec.msgpack.encode(command), commit_term=1)
         for index, command in enumerate(commands, start=1)
     }

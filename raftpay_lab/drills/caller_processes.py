@@ -1,4 +1,8 @@
-"""Runs callers.py and a gateway for it as processes beside a local cluster, and collects the calls that they made."""
+"""Runs callers.py and a gateway for it as processes beside a local cluster, and collects the calls that they made.
+
+`raftpay drill faults` uses this to get a history of calls, which call_history.py then checks for linearizability. A
+*program* is one process of callers.py. It pays and reads by several *routes*, such as the Python client and HTTP.
+"""
 
 import contextlib
 import os
@@ -20,14 +24,14 @@ from raftpay_lab.drills.callers import BANK, DEADLINE_S, WALLET, PaymentCall, Re
 from raftpay_lab.drills.system import child
 
 _TIMEOUT_S: Final = 120.0
-_LOOK_S: Final = 0.1
+_POLL_S: Final = 0.1
 _decode_lines: Final = msgspec.json.Decoder(PaymentCall | ReadCall).decode_lines
 
 
 class CallerProcesses:
-    """Opens the callers' accounts in a running cluster. At its end, the context kills all processes that it started.
+    """A context manager that opens the callers' accounts on entry, and kills all processes that it started on exit.
 
-    The cluster's directory gets NAME.out and NAME.log for each process. A program's output is its calls.
+    The cluster's directory gets NAME.out and NAME.log for each process. A program prints its calls to NAME.out.
     """
 
     def __init__(self, cluster: LocalCluster) -> None:
@@ -45,14 +49,17 @@ class CallerProcesses:
         self._running.close()
 
     def start(self, name: str, environment: Mapping[str, str]) -> None:
-        """Start a gateway and a program with these variables, and wait until calls on every route were answered."""
+        """Start a gateway and a program, and wait until the program has had a read answered on every route.
+
+        `environment` has additional environment variables for both processes.
+        """
         listen = f"{LOOPBACK}:{free_ports(1)[0]}"
         serve = ["serve", f"--config={self._cluster.config_path}", f"--listen={listen}", f"--deadline={DEADLINE_S}"]
         gateway = f"{name}-gateway"
         self._gateways[gateway] = self._spawn(gateway, [child.__file__, str(os.getpid()), *serve], environment)
         self._wait_until(lambda: is_listening(listen), f"{gateway} does not listen")
-        words = [callers.__file__, name, f"http://{listen}", *self._cluster.addresses]
-        self._programs[name] = self._spawn(name, words, environment)
+        arguments = [callers.__file__, name, f"http://{listen}", *self._cluster.addresses]
+        self._programs[name] = self._spawn(name, arguments, environment)
         self._wait_until(
             lambda: {call.route for call in self._calls_of(name) if isinstance(call, ReadCall)} == {*get_args(Route)},
             f"{name} has not read on every route",
@@ -67,6 +74,7 @@ class CallerProcesses:
         self._check_running()
         for name, program in self._programs.items():
             with contextlib.suppress(subprocess.TimeoutExpired):
+                # This closes the program's input, which tells it to stop.
                 program.communicate(timeout=_TIMEOUT_S)
             if program.returncode != 0:
                 raise self._failure(name)
@@ -78,12 +86,12 @@ class CallerProcesses:
     def _path(self, name: str, suffix: str) -> Path:
         return self._cluster.directory / f"{name}.{suffix}"
 
-    def _spawn(self, name: str, words: Sequence[str], environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
-        # The user's own certificate is not for this cluster.
+    def _spawn(self, name: str, arguments: Sequence[str], environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
+        # Drop RAFTPAY_CERTIFICATE, because the user's own certificate is not valid for the drill's cluster.
         inherited = {key: value for key, value in os.environ.items() if key != "RAFTPAY_CERTIFICATE"}
         with self._path(name, "out").open("wb") as output, self._path(name, "log").open("wb") as log:
             process = subprocess.Popen(
-                [sys.executable, "-P", *words],
+                [sys.executable, "-P", *arguments],
                 env=inherited | dict(environment),
                 stdin=subprocess.PIPE,
                 stdout=output,
@@ -94,12 +102,12 @@ class CallerProcesses:
         self._running.callback(process.kill)
         return process
 
-    def _wait_until(self, is_so: Callable[[], bool], complaint: str) -> None:
-        def look() -> bool | None:
+    def _wait_until(self, condition: Callable[[], bool], complaint: str) -> None:
+        def poll() -> bool | None:
             self._check_running()
-            return is_so() or None
+            return condition() or None
 
-        self._cluster.wait(look, _TIMEOUT_S, complaint, pause_s=_LOOK_S)
+        self._cluster.wait(poll, _TIMEOUT_S, complaint, pause_s=_POLL_S)
 
     def _check_running(self) -> None:
         for name, process in (self._gateways | self._programs).items():

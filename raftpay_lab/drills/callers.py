@@ -39,18 +39,22 @@ from raftpay.times import parse_time
 
 BANK: Final = Account("callers:bank", "EUR")
 WALLET: Final = Account("callers:wallet", "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
-# The deadline of a call is shorter than most faults, so that they leave outcomes unknown.
+# The deadline of a call is shorter than most faults last, so that faults leave some outcomes unknown.
 DEADLINE_S: Final = 0.5
+# The numbers of tasks that share the AsyncClient and the HTTP session, and of tasks with a blocking Client each.
 _CALLERS: Final = 6
 _WORKERS: Final = 3
 _PAUSE_S_MAX: Final = 0.2
-# This share of the Python payments gets about as much time as a healthy cluster needs for one, or less.
+# This share of the Python payments is "hasty": its deadline is drawn from _HASTY_DEADLINES_S, which is about as much
+# time as a healthy cluster needs for a payment, or less.
 _HASTY_SHARE: Final = 0.1
 _HASTY_DEADLINES_S: Final = (0.0001, 0.003)
 # More than half of the payments drain the wallet, so that some are always declined.
 _DRAINING_SHARE: Final = 0.55
 
-# "worker" is a blocking Client with one caller, whose calls run in that caller's thread.
+# How a call reaches the cluster. "python" is the shared AsyncClient, and "http" is the gateway. "worker" is a blocking
+# Client with one caller, whose calls run in that caller's thread. "follower" is a read that the AsyncClient sends to a
+# chosen node, if that node is not the leader.
 Route = Literal["python", "worker", "http", "follower"]
 
 # Calls `create_transfer` of some client.
@@ -60,15 +64,17 @@ _Create = Callable[..., Awaitable["Outcome[CreateTransferResult]"]]
 class Told(Enum):
     """What a caller was told about a payment."""
 
-    # The ledger gave this result at this time.
+    # The ledger gave a result, which `CallAnswer` holds with its time.
     ANSWERED = "answered"
-    # It has not taken effect, and never will.
+    # The payment has not taken effect, and never will.
     FAILED = "failed"
+    # The payment may or may not take effect.
     UNKNOWN = "unknown"
 
 
 class CallAnswer(Struct, frozen=True):
     told: Told
+    # The ledger's result, and its ledger time in nanoseconds. They are None and 0 unless `told` is ANSWERED.
     result: CreateTransferResult | None = None
     time: int = 0
 
@@ -83,6 +89,7 @@ class PaymentCall(Struct, frozen=True, tag="payment"):
     # Positive if it fills the wallet, and negative if it drains it.
     amount: int
     answer: CallAnswer
+    # Whether the payment was sent again after an unknown outcome.
     is_resent: bool
 
 
@@ -103,6 +110,7 @@ class _Totals(NamedTuple):
 
 
 def wallet_transfer(transfer_id: str, amount: int) -> Transfer:
+    """Return the transfer that fills the wallet from the bank, or that drains it if `amount` is negative."""
     if amount > 0:
         return Transfer(transfer_id, BANK.id, WALLET.id, amount)
     return Transfer(transfer_id, WALLET.id, BANK.id, -amount)
@@ -127,10 +135,12 @@ class _Callers:
             await asyncio.sleep(self._rng.uniform(0, _PAUSE_S_MAX))
 
     async def work_until(self, stopped: asyncio.Event) -> None:
-        """Do the same with a blocking client of this caller's own."""
+        """Pay and read in turn until `stopped` is set, through a blocking client that only this task uses."""
         with Client(self._addresses) as client:
             while not stopped.is_set():
-                await self._pay("worker", lambda one, **how: asyncio.to_thread(client.create_transfer, one, **how))
+                await self._pay(
+                    "worker", lambda transfer, **options: asyncio.to_thread(client.create_transfer, transfer, **options)
+                )
                 await self._read(partial(asyncio.to_thread, _look_up_blocking, client))
                 await asyncio.sleep(self._rng.uniform(0, _PAUSE_S_MAX))
 
@@ -151,6 +161,7 @@ class _Callers:
         _print(PaymentCall(route, began_ns, time.monotonic_ns(), transfer.id, amount, answer, is_resent))
 
     async def _create(self, create: _Create, transfer: Transfer) -> CallAnswer:
+        """Make one attempt at a payment through a Python client."""
         is_hasty = self._rng.random() < _HASTY_SHARE
         deadline_s = self._rng.uniform(*_HASTY_DEADLINES_S) if is_hasty else DEADLINE_S
         try:
@@ -165,6 +176,7 @@ class _Callers:
         return CallAnswer(Told.ANSWERED, outcome.result, outcome.timestamp)
 
     async def _put(self, transfer: Transfer, *, is_resent: bool) -> CallAnswer:
+        """Make one attempt at a payment over HTTP. `is_resent` means that an earlier attempt's outcome is unknown."""
         body = {
             "debit_account": transfer.debit_account,
             "credit_account": transfer.credit_account,
@@ -173,13 +185,15 @@ class _Callers:
         async with self._http.put(f"/v1/transfers/{transfer.id}", json=body) as reply:
             document = await reply.json(content_type=None)
         if reply.ok:
-            # A repeated request gets the record of the first, with the time at which that took effect.
+            # A retry gets the record that the first attempt made, with its time. So any success counts as CREATED then.
             return CallAnswer(Told.ANSWERED, CreateTransferResult.CREATED, parse_time(document["time"]).start)
         assert document["code"] in ("exceeds_credits", "id_already_failed", "unavailable", "outcome_unknown"), document
+        # "not_this_time" says only that this attempt had no effect. An earlier attempt may still have had one.
         has_failed = document["happened"] == "no" or (document["happened"] == "not_this_time" and not is_resent)
         return CallAnswer(Told.FAILED if has_failed else Told.UNKNOWN)
 
     async def _read(self, read: Callable[[], Awaitable[_Totals]]) -> None:
+        """Run one read, and print it. A read that fails has seen nothing, so it is left out."""
         began_ns = time.monotonic_ns()
         with contextlib.suppress(NotCommitted):
             route, debits, credits = await read()
@@ -198,6 +212,7 @@ class _Callers:
         return _Totals("python", page.items[0].debits_posted, page.items[0].credits_posted)
 
     async def _read_one_node(self) -> _Totals:
+        """Read the wallet at a random node, and ask for that node's role in order to name the route."""
         address = self._rng.choice(self._addresses)
         totals, status = await asyncio.gather(
             self._look_up(address), self._client.status(address=address, deadline_s=DEADLINE_S)

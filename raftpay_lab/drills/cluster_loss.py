@@ -3,6 +3,9 @@
 `raftpay drill quorum` destroys the majority of the disks and recovers from the last one. `raftpay drill restore`
 destroys all disks and restores from the backup. With `--live` it destroys nothing: it restores a production cluster's
 backup into a temporary copy, as if that cluster had been lost at that moment.
+
+While a test cluster runs, `Payers` (load.py) pay and remember every answer. Each drill writes its measurements and
+findings into a `DrillLog` (report.py), and reports its progress through the callback `say`.
 """
 
 import shutil
@@ -63,15 +66,16 @@ def lose_nodes(cluster: LocalCluster, names: Sequence[str], payers: Payers, dril
 
 
 @contextmanager
-def recovered(
-    folder: Path, drill_log: DrillLog, begin: Callable[[ClusterConfig], RestoreSummary]
+def recovered_cluster(
+    folder: Path, drill_log: DrillLog, write_data: Callable[[ClusterConfig], RestoreSummary]
 ) -> Iterator[Recovered]:
-    """Start a new cluster with the recovered ledger in this folder, open the ledger for writes, and make payments.
+    """Run a new cluster with the recovered ledger in this folder, open the ledger for writes, and make payments.
 
-    `begin` must write the data directories of all nodes in the given cluster configuration.
+    `write_data` must write the data directories of all nodes in the given cluster configuration. The context's body
+    runs after the payments, and the cluster is killed when it ends.
     """
     drill_log.moments["decided"] = time.monotonic()
-    restored = begin(write_config(folder, drill_log))
+    restored = write_data(write_config(folder, drill_log))
     with LocalCluster(folder) as cluster:
         address = cluster.address(cluster.wait_leader())
         drill_log.moments["restored"] = time.monotonic()
@@ -102,8 +106,10 @@ def pay_after_recovery(cluster: LocalCluster, drill_log: DrillLog) -> DrillFindi
         payers.wait_for_more(drill_log.step)
         payers.finish()
     drill_log.acks = [*drill_log.acks, *payers.acks]
-    said = f"{payers.sent:,} on each of {drill_log.nodes} nodes"
-    return verify_ledger(nodes_of(cluster), payers).summary("payments made after the recovery are in the ledger", said)
+    detail = f"{payers.sent:,} on each of {drill_log.nodes} nodes"
+    return verify_ledger(nodes_of(cluster), payers).summary(
+        "payments made after the recovery are in the ledger", detail
+    )
 
 
 def verify_and_resend(
@@ -120,9 +126,9 @@ def verify_and_resend(
     drill_log.lost = payments(payers, verdict.missing)
     drill_log.at_risk = payments(payers, [*verdict.missing, *payers.open()])
     if verdict.missing:
-        told_ns = [payers.acknowledged_at(number) or 0 for number in payers.acknowledged()]
+        acknowledged_ns = [payers.acknowledged_at(number) or 0 for number in payers.acknowledged()]
         oldest_ns = min(payers.acknowledged_at(number) or 0 for number in verdict.missing)
-        drill_log.lost_age_s = (max(told_ns) - oldest_ns) / 1e9
+        drill_log.lost_age_s = (max(acknowledged_ns) - oldest_ns) / 1e9
     say(f"{len(verdict.missing):,} acknowledged payments are missing; sending all of them again")
     made = _send_again(cluster, payers)
     claim = "sent again, what was lost is made, and nothing is paid twice"
@@ -139,14 +145,20 @@ def restore_into(
     is_copy: bool = False,
     lazy: LazyRestore | None = None,
 ) -> RestoreSummary:
-    """Restore the ledger from the backup into the data directories of this cluster configuration."""
+    """Restore the ledger from the backup into the data directories of this cluster configuration.
+
+    `is_copy` makes the result a test copy. With `lazy`, the restore works as `raftpay restore --lazy` does.
+    """
     return restore(backups, recipe, config, time.time_ns(), sizes=WindowSizes(), is_copy=is_copy, lazy=lazy)
 
 
 def wait_backed_up(
     backups: BackupRepository, cluster_id: str, bootstrap_id: int | None, *, index: int
 ) -> BackupHistory:
-    """Wait until the backup reaches the log entry `index`, and return its history. Raises NotCommitted on timeout."""
+    """Wait until the backup reaches the log entry `index`, and return its history. Raises NotCommitted on timeout.
+
+    A `bootstrap_id` of None selects the cluster that had the live ledger last.
+    """
     give_up_at = time.monotonic() + RECOVERY_TIMEOUT_S
     while time.monotonic() < give_up_at:
         if backups.histories(cluster_id, is_whole=False):
@@ -170,8 +182,8 @@ def _send_again(cluster: LocalCluster, payers: Payers) -> int:
     made = 0
     numbers = payers.acknowledged()
     with Client(cluster.addresses, deadline_s=RECOVERY_TIMEOUT_S) as client:
-        while some := list(islice(numbers, _SENT_AT_A_TIME)):
-            outcomes = client.create_transfers([payers.transfer(number) for number in some], sent_before=True)
+        while chunk := list(islice(numbers, _SENT_AT_A_TIME)):
+            outcomes = client.create_transfers([payers.transfer(number) for number in chunk], sent_before=True)
             made += sum(outcome.result is CreateTransferResult.CREATED for outcome in outcomes)
     return made
 
@@ -183,17 +195,21 @@ def drill_quorum(folder: Path, drill_log: DrillLog, say: Callable[[str], None]) 
         drill_log.acks = payers.acks
         payers.wait_for_more(drill_log.step)
         leader = cluster.wait_leader()
-        *others, left = sorted(cluster.names, key=lambda name: name != leader)
-        drill_log.disaster = f"the disks of {' and '.join(others)} are lost"
-        safe_ns = cluster.wait_answer(left).ledger_time
-        lose_nodes(cluster, others, payers, drill_log)
-        survivor = cluster.config.node(left).data
-    plan = make_plan([survivor], WindowSizes())
-    say(f"{left} is left, with {len(plan.doubtful):,} transfers in doubt; a new cluster begins with its ledger")
-    with recovered(
+        # The leader sorts first, so the survivor is a follower.
+        *lost_names, survivor_name = sorted(cluster.names, key=lambda name: name != leader)
+        drill_log.disaster = f"the disks of {' and '.join(lost_names)} are lost"
+        # The survivor has applied everything up to this ledger time, so the recovery must lose nothing before it.
+        safe_ns = cluster.wait_answer(survivor_name).ledger_time
+        lose_nodes(cluster, lost_names, payers, drill_log)
+        survivor_data = cluster.config.node(survivor_name).data
+    plan = make_plan([survivor_data], WindowSizes())
+    say(
+        f"{survivor_name} is left, with {len(plan.doubtful):,} transfers in doubt; a new cluster begins with its ledger"
+    )
+    with recovered_cluster(
         folder / "recovered", drill_log, lambda config: execute_plan(plan, config, time.time_ns(), sizes=WindowSizes())
-    ) as found:
-        verify_and_resend(payers, found.cluster, drill_log, say, until_ns=max(found.restored.time, safe_ns))
+    ) as recovery:
+        verify_and_resend(payers, recovery.cluster, drill_log, say, until_ns=max(recovery.restored.time, safe_ns))
 
 
 # The drill fails if the backup lags by more than this. A backup usually lags by about a second.
@@ -213,10 +229,13 @@ class LiveNode:
 
 def choose_live_node(view: ClusterSurvey, certificate: Path | None) -> LiveNode:
     """Choose the node to compare the backup with, preferring a follower because the leader is the busiest."""
-    found = [(node.status.role == "leader", node.name, node.status, node.address) for node in view.nodes if node.status]
-    if view.leader is None or not found:
+    candidates = [
+        (node.status.role == "leader", node.name, node.status, node.address) for node in view.nodes if node.status
+    ]
+    if view.leader is None or not candidates:
         raise ConfigError("the cluster has no leader to compare the backup with: see `raftpay status`")
-    *_, status, address = min(found, key=lambda one: one[:2])
+    # False sorts before True, so this takes the first follower by name, if there is one.
+    *_, status, address = min(candidates, key=lambda candidate: candidate[:2])
     return LiveNode(status, address, view.member_addresses[view.leader.name], certificate)
 
 
@@ -234,16 +253,20 @@ def drill_restore(folder: Path, drill_log: DrillLog, say: Callable[[str], None])
         drill_log.acks = payers.acks
         payers.wait_for_more(drill_log.step)
         # Let the backup catch up once, so that it has at least the payers' accounts when the disks are lost.
-        safe = cluster.wait_answer(cluster.wait_leader())
-        wait_backed_up(backups, drill_log.cluster_id, None, index=safe.applied_index)
+        backed_up_status = cluster.wait_answer(cluster.wait_leader())
+        wait_backed_up(backups, drill_log.cluster_id, None, index=backed_up_status.applied_index)
         payers.wait_for_more(drill_log.step)
         drill_log.disaster = "all disks are lost"
         lose_nodes(cluster, cluster.names, payers, drill_log)
     say(f"{payers.sent:,} payments were sent when all disks were lost; restoring from the backup")
     history = backups.history(drill_log.cluster_id)
     recipe = history.recipe(history.end)
-    with recovered(folder / "restored", drill_log, lambda config: restore_into(backups, recipe, config)) as found:
-        verify_and_resend(payers, found.cluster, drill_log, say, until_ns=max(found.restored.time, safe.ledger_time))
+    with recovered_cluster(
+        folder / "restored", drill_log, lambda config: restore_into(backups, recipe, config)
+    ) as recovery:
+        verify_and_resend(
+            payers, recovery.cluster, drill_log, say, until_ns=max(recovery.restored.time, backed_up_status.ledger_time)
+        )
 
 
 def drill_restore_live(
@@ -256,21 +279,21 @@ def drill_restore_live(
     # Read the backup first and the cluster second, so that a payment made in between counts as lost, never as saved.
     history = backups.history(live.status.cluster_id, live.status.founding_id, is_whole=False)
     recipe = history.recipe(history.end)
-    now = ask_or_raise(live.leader, Operations.status, Request(), certificate=live.certificate)
+    leader_status = ask_or_raise(live.leader, Operations.status, Request(), certificate=live.certificate)
     totals = ask_or_raise(live.leader, Operations.trial_balance, ReadRequest(), certificate=live.certificate).totals
     # The ledger's time is that of its last entry and may be seconds old, so use the wall clock if that is later.
-    now_ns = max(now.ledger_time, began_ns)
-    drill_log.ledger = LedgerSize(now.accounts, now.transfers)
+    now_ns = max(leader_status.ledger_time, began_ns)
+    drill_log.ledger = LedgerSize(leader_status.accounts, leader_status.transfers)
     lazy = LazyRestore(drill_log.target, lambda _message: None) if is_lazy else None
-    with recovered(
+    with recovered_cluster(
         folder / "restored", drill_log, lambda config: restore_into(backups, recipe, config, is_copy=True, lazy=lazy)
-    ) as found:
-        sums = {line.currency: line.debits_posted - found.sums.get(line.currency, 0) for line in totals}
-    if (missing := now.transfers - found.restored.transfers) > 0:
+    ) as recovery:
+        lost_sums = {line.currency: line.debits_posted - recovery.sums.get(line.currency, 0) for line in totals}
+    if (missing := leader_status.transfers - recovery.restored.transfers) > 0:
         drill_log.lost = drill_log.at_risk = PaymentSums(
-            missing, {currency: some for currency, some in sums.items() if some}
+            missing, {currency: amount for currency, amount in lost_sums.items() if amount}
         )
-        drill_log.lost_age_s = (now_ns - _first_missing_ns(live, found.restored)) / 1e9
+        drill_log.lost_age_s = (now_ns - _first_missing_ns(live, recovery.restored)) / 1e9
     behind = f"{drill_log.lost.count:,} payments were in no backup, the oldest for {drill_log.lost_age_s:.1f} s"
     drill_log.findings.append(
         DrillFinding(
@@ -284,8 +307,8 @@ def drill_restore_live(
 
 def _first_missing_ns(live: LiveNode, restored: RestoreSummary) -> int:
     """Return the timestamp of the oldest transfer that the restored ledger lacks."""
-    asked = TransfersRequest(TransferQuery(time_from=restored.time + 1, limit=1))
-    page = ask_or_raise(live.leader, Operations.query_transfers, asked, certificate=live.certificate)
+    request = TransfersRequest(TransferQuery(time_from=restored.time + 1, limit=1))
+    page = ask_or_raise(live.leader, Operations.query_transfers, request, certificate=live.certificate)
     return page.items[0].timestamp if page.items else restored.time
 
 
@@ -298,8 +321,11 @@ def _compare(live: LiveNode, backups: BackupRepository, restored: RestoreRecipe)
     """
     cluster_id = live.status.cluster_id
     bootstrap_id = live.status.founding_id
-    memory = ask_or_raise(live.address, Operations.state_digest, DigestAt(restored.index), certificate=live.certificate)
-    recipe = wait_backed_up(backups, cluster_id, bootstrap_id, index=memory.index).recipe(memory.index)
+    live_digest = ask_or_raise(
+        live.address, Operations.state_digest, DigestAt(restored.index), certificate=live.certificate
+    )
+    recipe = wait_backed_up(backups, cluster_id, bootstrap_id, index=live_digest.index).recipe(live_digest.index)
+    # A newer snapshot may have reached the backup meanwhile. Go back to the snapshot from which the restore began.
     while recipe.first > restored.first and recipe.older is not None:
         recipe = recipe.older()
     state = SavedState(
@@ -307,11 +333,15 @@ def _compare(live: LiveNode, backups: BackupRepository, restored: RestoreRecipe)
         founding_id=bootstrap_id,
         node=live.status.name,
         taken_ns=time.time_ns(),
-        index=memory.index,
-        digest=memory.digest,
+        index=live_digest.index,
+        digest=live_digest.digest,
         snapshot=None,
     )
-    with rebuild_ledger(backups, replace(recipe, states={**recipe.states, memory.index: state}), None, WindowSizes()):
+    with rebuild_ledger(
+        backups, replace(recipe, states={**recipe.states, live_digest.index: state}), None, WindowSizes()
+    ):
         pass  # The rebuild compares its digest with that of each state.
-    said = f"digest {memory.digest[:16]} at log entry {memory.index:,}, as in the memory of {live.status.name}"
-    return DrillFinding("the restored ledger is that of the running cluster", is_good=True, found=said)
+    detail = (
+        f"digest {live_digest.digest[:16]} at log entry {live_digest.index:,}, as in the memory of {live.status.name}"
+    )
+    return DrillFinding("the restored ledger is that of the running cluster", is_good=True, found=detail)

@@ -1,4 +1,8 @@
-"""The dashboard's test load, which pays at a steady rate and counts lost and doubled payments while it runs."""
+"""The dashboard's test load, which pays at a steady rate and counts lost and doubled payments while it runs.
+
+dashboard_routes.py starts a `DashboardLoad` when the user presses the button, and polls its `progress`. The load builds
+on `Payers` (load.py), which numbers its transfers from 0 and remembers the answer to each.
+"""
 
 import secrets
 import threading
@@ -37,36 +41,43 @@ class LiveVerifier:
     def __init__(self, payers: Payers) -> None:
         self._payers = payers
         self._tally = PaymentTally()
-        self._judged = 0
+        # `_tally` covers the transfers with numbers below this.
+        self._checked_count = 0
         self._doubled = 0
 
     def look(self) -> VerifiedCount:
         """Check the payments answered so far. This call blocks. Raises NotCommitted if no leader answers."""
         payers = self._payers
-        place = self._payers.place
-        view = survey_cluster({address: address for address in place.addresses}, certificate=place.certificate)
+        target = self._payers.place
+        view = survey_cluster({address: address for address in target.addresses}, certificate=target.certificate)
         if view.leader is None:
             raise NotCommitted("the cluster has no leader, so its ledger cannot be checked now")
-        leader = NodeReader(view.member_addresses[view.leader.name], place.certificate, "linearizable")
-        answered = min([payers.sent, *payers.open(self._judged)])
+        leader = NodeReader(view.member_addresses[view.leader.name], target.certificate, "linearizable")
+        # Check only up to the first transfer that has no answer yet.
+        answered_count = min([payers.sent, *payers.open(self._checked_count)])
         accounts = leader.accounts(payers.accounts)
-        tally = deepcopy(self._tally).hear(leader, payers, range(self._judged, answered))
+        tally = deepcopy(self._tally).check_transfers(leader, payers, range(self._checked_count, answered_count))
         # The account totals that were just read may include payments newer than the ones checked. Add those payments to
         # the expected totals too, in ledger order, until the total debits match.
-        whole = deepcopy(tally)
+        with_later_payments = deepcopy(tally)
         debits = sum(account.debits_posted for account in accounts)
-        later = leader.transfers(payers.transfer(number).id for number in range(answered, payers.sent))
+        later = leader.transfers(payers.transfer(number).id for number in range(answered_count, payers.sent))
         for record in sorted(filter(None, later), key=lambda record: record.timestamp):
-            if whole.debits.total() < debits:
-                whole.count(record)
-        if answered and whole.unequal(payers.accounts, accounts):
-            tally = PaymentTally().hear(leader, payers, range(answered))
-            ours = set(payers.accounts)
-            walked = [one.id for one in leader.walk() if one.debit_account in ours or one.credit_account in ours]
-            self._doubled = len(too_many(walked, {payers.transfer(number).id for number in range(payers.sent)}))
+            if with_later_payments.debits.total() < debits:
+                with_later_payments.count(record)
+        if answered_count and with_later_payments.unequal(payers.accounts, accounts):
+            # The totals differ, so check all payments again, and scan the ledger for doubled ones.
+            tally = PaymentTally().check_transfers(leader, payers, range(answered_count))
+            load_accounts = set(payers.accounts)
+            ledger_ids = [
+                transfer.id
+                for transfer in leader.walk()
+                if transfer.debit_account in load_accounts or transfer.credit_account in load_accounts
+            ]
+            self._doubled = len(too_many(ledger_ids, {payers.transfer(number).id for number in range(payers.sent)}))
         self._tally = tally
-        self._judged = answered
-        return VerifiedCount(answered, len(tally.missing), len(tally.altered), self._doubled)
+        self._checked_count = answered_count
+        return VerifiedCount(answered_count, len(tally.missing), len(tally.altered), self._doubled)
 
 
 PER_S: Final = 200
@@ -76,8 +87,8 @@ LOAD_S_MAX: Final = 3600.0
 _CURRENCY: Final = "XTS"
 # The load needs this many concurrent payers to keep up PER_S even when each payment takes a second.
 _PAYERS: Final = 200
-_BEAT_S: Final = 0.5
-_LOOK_EVERY_S: Final = 1.0
+_INTERVAL_S: Final = 0.5
+_CHECK_EVERY_S: Final = 1.0
 
 
 class LoadSample(Struct, frozen=True, array_like=True):
@@ -86,6 +97,7 @@ class LoadSample(Struct, frozen=True, array_like=True):
     # The middle of the interval, in seconds since the Unix epoch.
     time_s: float
     per_s: float
+    # The longest latency of the payments answered in the interval, or None if none was answered.
     wait_s: float | None
 
 
@@ -103,6 +115,7 @@ class LoadProgress(Struct, frozen=True):
     unchecked: str
     # The error that ended the load, or "".
     failure: str
+    # The recent samples, oldest first.
     beats: list[LoadSample]
 
 
@@ -114,12 +127,12 @@ class DashboardLoad(Payers):
         super().__init__(addresses, name=name, currency=_CURRENCY, per_s=PER_S, tasks=_PAYERS, batch=1, acks_max=1)
         self._schedule.end_s = time.monotonic() + LOAD_S_MAX
         # For each half second of the monotonic clock, the number of payments answered and their longest wait.
-        self._beats: dict[int, tuple[int, float]] = {}
+        self._intervals: dict[int, tuple[int, float]] = {}
         self._wait_max_s = 0.0
-        self._watch = LiveVerifier(self)
+        self._verifier = LiveVerifier(self)
         self._count: VerifiedCount | None = None
         self._unchecked = ""
-        self._looked_at = 0.0
+        self._checked_at = 0.0
         self._verifier_thread = threading.Thread()
 
     @property
@@ -134,9 +147,9 @@ class DashboardLoad(Payers):
         if (
             self.answered
             and not self._verifier_thread.is_alive()
-            and time.monotonic() - self._looked_at > _LOOK_EVERY_S
+            and time.monotonic() - self._checked_at > _CHECK_EVERY_S
         ):
-            self._verifier_thread = threading.Thread(target=self._look, name="raftpay-judge", daemon=True)
+            self._verifier_thread = threading.Thread(target=self._check_ledger, name="raftpay-judge", daemon=True)
             self._verifier_thread.start()
         failure = self._ended.exception() if self._ended.done() else None
         silence_s = time.monotonic() - self.acks[-1].at_s if self.acks and not self._ended.done() else 0.0
@@ -148,26 +161,31 @@ class DashboardLoad(Payers):
             count=self._count,
             unchecked=self._unchecked,
             failure=str(failure or ""),
-            beats=self._recent(seconds),
+            beats=self._recent_samples(seconds),
         )
 
-    def _recent(self, seconds: float) -> list[LoadSample]:
+    def _recent_samples(self, seconds: float) -> list[LoadSample]:
+        """Return a sample for each complete interval of the last `seconds`."""
         with self._progress:
-            beats = dict(self._beats)
-        if not beats:
+            intervals = dict(self._intervals)
+        if not intervals:
             return []
         now_s = time.monotonic()
-        first = max(min(beats) + 1, int((now_s - seconds) / _BEAT_S))
+        first = max(min(intervals) + 1, int((now_s - seconds) / _INTERVAL_S))
         # Leave out the first and the last interval, because both are incomplete.
-        end = max(beats) if self._ended.done() else int(now_s / _BEAT_S)
-        shift_s = time.time() - now_s + _BEAT_S / 2
-        found = ((number, *beats.get(number, (0, None))) for number in range(first, end))
-        return [LoadSample(number * _BEAT_S + shift_s, done / _BEAT_S, wait_s) for number, done, wait_s in found]
+        end = max(intervals) if self._ended.done() else int(now_s / _INTERVAL_S)
+        # Adding this turns an interval's start on the monotonic clock into its middle on the wall clock.
+        to_wall_clock_s = time.time() - now_s + _INTERVAL_S / 2
+        rows = ((number, *intervals.get(number, (0, None))) for number in range(first, end))
+        return [
+            LoadSample(number * _INTERVAL_S + to_wall_clock_s, done / _INTERVAL_S, wait_s)
+            for number, done, wait_s in rows
+        ]
 
-    def _look(self) -> None:
-        self._looked_at = time.monotonic()
+    def _check_ledger(self) -> None:
+        self._checked_at = time.monotonic()
         try:
-            self._count = self._watch.look()
+            self._count = self._verifier.look()
             self._unchecked = ""
         except RaftpayError as error:
             self._unchecked = str(error)
@@ -176,9 +194,10 @@ class DashboardLoad(Payers):
         super()._note(began_s, done)
         with self._progress:
             ack = self.acks[-1]
-            number = int(ack.at_s / _BEAT_S)
-            before, wait_s = self._beats.get(number, (0, 0.0))
-            self._beats[number] = before + done, max(wait_s, ack.latency_s)
+            number = int(ack.at_s / _INTERVAL_S)
+            earlier_count, wait_s = self._intervals.get(number, (0, 0.0))
+            self._intervals[number] = earlier_count + done, max(wait_s, ack.latency_s)
             self._wait_max_s = max(self._wait_max_s, ack.latency_s)
-            if len(self._beats) > SAMPLES_MAX / _BEAT_S:
-                del self._beats[next(iter(self._beats))]
+            # Keep the intervals of about SAMPLES_MAX seconds, and drop the oldest.
+            if len(self._intervals) > SAMPLES_MAX / _INTERVAL_S:
+                del self._intervals[next(iter(self._intervals))]

@@ -2,6 +2,9 @@
 
 Only `raftpay up` serves these routes, and only for a cluster without TLS. With TLS every action needs an access role,
 and no role is meant to allow these actions.
+
+The *supervisor* is the part of `raftpay up` that owns the nodes' processes, and a *tester* is the person who presses
+the buttons. The *timeline* lists the tester's actions and the nodes' events, such as elections.
 """
 
 import asyncio
@@ -27,7 +30,8 @@ if TYPE_CHECKING:
 
 _ACTIONS_MAX: Final = 200
 _EVENTS_MAX: Final = 200
-_STRENGTHS: Final = {"disk": "disk_ms", "cpu": "cpu_percent", "link": "link_ms"}
+# Maps each action that slows a node to the field of `Sickness` that it sets. USUAL has the value for that field.
+_SLOWDOWN_FIELDS: Final = {"disk": "disk_ms", "cpu": "cpu_percent", "link": "link_ms"}
 
 
 class NodeOrder(ApiInput, frozen=True):
@@ -41,6 +45,7 @@ class NodeOrder(ApiInput, frozen=True):
 
 
 class LoadOrder(ApiInput, frozen=True):
+    # True starts the test load, and False stops it.
     is_running: bool
 
 
@@ -55,6 +60,7 @@ class NodeProcessState(Struct, frozen=True):
     """The state of one local node process, as the dashboard shows it."""
 
     name: str
+    # A `NodeState`, such as "running".
     state: str
     # Describes the node's artificial slowdowns, or is empty if it has none.
     sickness: str
@@ -64,6 +70,7 @@ class TesterState(Struct, frozen=True):
     """The state of the dashboard's test panel: the nodes, the recent actions, the test load and the timeline."""
 
     nodes: list[NodeProcessState]
+    # The tester's recent actions, oldest first.
     deeds: list[TesterAction]
     # The `LoadProgress` of the latest load, or None if no load was started yet.
     load: Struct | None
@@ -91,8 +98,8 @@ class DashboardTester:
         options = {"is_described": False, "writes_ledger": False}
         return [
             route("GET", "/v1/tester", **options)(self._get),
-            route("POST", "/v1/tester/node", **options)(self._order_node),
-            route("POST", "/v1/tester/load", **options)(self._order_load),
+            route("POST", "/v1/tester/node", **options)(self._act_on_node),
+            route("POST", "/v1/tester/load", **options)(self._start_or_stop_load),
         ]
 
     async def aclose(self) -> None:
@@ -107,11 +114,12 @@ class DashboardTester:
         for event in self._timeline.read():
             self._events.append(event)
             if event.kind == ACTION:
+                # The label is the event's text up to the first colon.
                 self._actions.append(TesterAction(event.time_s, event.text.partition(":")[0]))
         load = self._load.progress(query.seconds) if self._load else None
         return TesterState(nodes, list(self._actions), load, cluster.cuts, list(self._events))
 
-    async def _order_node(self, call: ApiCall, body: NodeOrder) -> TesterAction:
+    async def _act_on_node(self, call: ApiCall, body: NodeOrder) -> TesterAction:
         asked_s = time.time()
         try:
             message = await asyncio.to_thread(self._send, body)
@@ -121,34 +129,34 @@ class DashboardTester:
             raise problem("outcome_unknown", str(error)) from error
         return TesterAction(asked_s, message)
 
-    def _send(self, asked: NodeOrder) -> str:
+    def _send(self, order: NodeOrder) -> str:
         """Send the command to the supervisor, block until it is done, and return what the supervisor says."""
         cluster = self._cluster
-        node = asked.node
-        action = asked.action
+        node = order.node
+        action = order.action
         match action:
             case "disk" | "cpu" | "link":
-                strength = _STRENGTHS[action]
-                order = ControlRequest(
-                    "slow", node, replace(cluster.sickness(node), **{strength: getattr(USUAL, strength)})
+                field = _SLOWDOWN_FIELDS[action]
+                request = ControlRequest(
+                    "slow", node, replace(cluster.sickness(node), **{field: getattr(USUAL, field)})
                 )
             case "cut-in":
-                order = ControlRequest("cut", node, one_way="in")
+                request = ControlRequest("cut", node, one_way="in")
             case "cut-out":
-                order = ControlRequest("cut", node, one_way="out")
+                request = ControlRequest("cut", node, one_way="out")
             case _:
-                order = ControlRequest(action, node)
-        return send(cluster.directory, order).message
+                request = ControlRequest(action, node)
+        return send(cluster.directory, request).message
 
-    async def _order_load(self, call: ApiCall, body: LoadOrder) -> TesterAction:
+    async def _start_or_stop_load(self, call: ApiCall, body: LoadOrder) -> TesterAction:
         async with self._load_lock:
             if body.is_running == bool(self._load and self._load.is_running):
                 return TesterAction(time.time(), "the load runs already" if body.is_running else "no load runs")
             if self._load is not None and not body.is_running:
                 self._load.stop()
-                return self._note("load stopped")
+                return self._record_action("load stopped")
             self._load = await asyncio.to_thread(self._start_load)
-            return self._note("load started")
+            return self._record_action("load started")
 
     def _start_load(self) -> "DashboardLoad":
         # This import is deferred, so that `raftpay up` starts faster.
@@ -158,6 +166,6 @@ class DashboardTester:
             self._load.abandon()
         return DashboardLoad(self._cluster.addresses).start()
 
-    def _note(self, label: str) -> TesterAction:
+    def _record_action(self, label: str) -> TesterAction:
         record_action(self._cluster.directory, label)
         return TesterAction(time.time(), label)

@@ -47,7 +47,7 @@ DISK_KINDS: Final = ("full", "all-full")
 ISOLATED_KINDS: Final = ("cut", *DISK_KINDS)
 CLOCKS_VARIABLE: Final = "RAFTPAY_DRILL_CLOCKS"
 # A fault lasts for a random number of seconds in this range, which is long enough to affect the clients.
-_LASTS_S: Final = (0.2, 2.5)
+_DURATION_RANGE_S: Final = (0.2, 2.5)
 # A disk stays full for this many payments, enough to make the node's journal need more space. If the full node is the
 # leader, payments stall, and the fault ends after _FULL_LASTS_MAX_S instead.
 _PAID_WHILE_FULL: Final = 30_000
@@ -70,13 +70,16 @@ class LocalFaultInjector:
         self._cluster = cluster
         self._payers = payers
         self._rng = rng
-        self._cuts = NetworkPartitions(hosts)
+        self._partitions = NetworkPartitions(hosts)
         self._clocks = clocks
         # Describes each occasion on which full disks made the ledger unreadable.
         self.unread: list[str] = []
 
     def strike(self, kind: str) -> str:
-        """Inject and later repair a fault of this kind, and return its victim. At least half aim at the leader."""
+        """Inject and later repair a fault of this kind, and return a description of its victim.
+
+        The victim is the leader half of the time, and otherwise a random node, which may be the leader too.
+        """
         leader = self._cluster.leader()
         victim = leader if leader is not None and self._rng.random() < 0.5 else self._rng.choice(self._cluster.names)
         inject = {
@@ -86,7 +89,7 @@ class LocalFaultInjector:
             "wipe": self._wipe,
             "clock": self._shift_clock,
             "cut": self._cut,
-            "full": self._fill,
+            "full": self._fill_one,
             "all-full": self._fill_all,
         }[kind]
         inject(victim)
@@ -94,45 +97,45 @@ class LocalFaultInjector:
             return "all nodes"
         return f"{victim}, the leader" if victim == leader else victim
 
-    def _last(self) -> None:
-        time.sleep(self._rng.uniform(*_LASTS_S))
+    def _let_fault_last(self) -> None:
+        time.sleep(self._rng.uniform(*_DURATION_RANGE_S))
 
-    def _start(self, victim: str) -> None:
+    def _restart(self, victim: str) -> None:
         self._cluster.start_node(victim)
         self._cluster.wait_answer(victim)
 
     def _kill(self, victim: str) -> None:
         self._cluster.kill(victim)
-        self._last()
-        self._start(victim)
+        self._let_fault_last()
+        self._restart(victim)
 
     def _pause(self, victim: str) -> None:
         self._cluster.pause(victim)
-        self._last()
+        self._let_fault_last()
         self._cluster.resume(victim)
 
     def _blackout(self, _victim: str) -> None:
         names = self._cluster.names
         for name in self._rng.sample(names, len(names)):
             self._cluster.kill(name)
-        self._last()
+        self._let_fault_last()
         for name in self._rng.sample(names, len(names)):
             self._cluster.start_node(name)
         self._cluster.wait_ready()
 
     def _wipe(self, victim: str) -> None:
-        """Kill a node and delete its data. Wait until it is rebuilt, or the next fault could cost the quorum."""
+        """Kill a node and delete its data. Wait until it is rebuilt, so that the next fault cannot cost the quorum."""
         self._cluster.kill(victim)
         shutil.rmtree(self._cluster.config.node(victim).data)
-        self._last()
-        self._start(victim)
+        self._let_fault_last()
+        self._restart(victim)
         wait_rebuilt(self._cluster.address(victim), victim, timeout_s=_REBUILD_TIMEOUT_S)
 
     def _shift_clock(self, victim: str) -> None:
         """Shift one node's clock for a while. Only one, because the cluster trusts the majority of its clocks."""
         size_s = self._rng.choice([0.01, 1.0, 3600.0, 86_400.0 * 400])
         self._set_clock(victim, self._rng.uniform(-size_s, size_s))
-        self._last()
+        self._let_fault_last()
         self._set_clock(victim, 0.0)
 
     def _set_clock(self, victim: str, ahead_s: float) -> None:
@@ -140,10 +143,10 @@ class LocalFaultInjector:
             file.write(b"%d" % (ahead_s * 1e9))
 
     def _cut(self, victim: str) -> None:
-        how = self._rng.choice([self._cuts.isolate, self._cut_one_way, self._lose_some])
+        how = self._rng.choice([self._partitions.isolate, self._cut_one_way, self._drop_in_bursts])
         how(victim)
-        self._last()
-        self._cuts.heal()
+        self._let_fault_last()
+        self._partitions.heal()
 
     def _cut_one_way(self, victim: str) -> None:
         """Drop all packets in one direction between the victim and a random subset of the other nodes."""
@@ -151,26 +154,27 @@ class LocalFaultInjector:
         is_outward = self._rng.random() < 0.5
         for other in self._rng.sample(others, self._rng.randint(1, len(others))):
             if is_outward:
-                self._cuts.cut(victim, other)
+                self._partitions.cut(victim, other)
             else:
-                self._cuts.cut(other, victim)
+                self._partitions.cut(other, victim)
 
-    def _lose_some(self, victim: str) -> None:
+    def _drop_in_bursts(self, victim: str) -> None:
         """Drop the victim's packets in a series of short bursts."""
         for _ in range(self._rng.randint(5, 15)):
             self._cut_one_way(victim)
             time.sleep(self._rng.uniform(0.002, 0.05))
-            self._cuts.heal()
+            self._partitions.heal()
             time.sleep(self._rng.uniform(0.01, 0.1))
 
-    def _fill(self, victim: str) -> None:
-        with self._filled([victim]):
+    def _fill_one(self, victim: str) -> None:
+        with self._full_disks([victim]):
             self._payers.wait_for_more(_PAID_WHILE_FULL, at_most_s=_FULL_LASTS_MAX_S)
         # A node is right to stop itself after some disk errors, so restart it rather than fail the drill.
         if self._cluster.state(victim) is NodeState.DIED:
-            self._start(victim)
+            self._restart(victim)
 
     def _fill_all(self, _victim: str) -> None:
+        """Fill all disks, and check that reads work: at once, without the leader, and after a restart of all nodes."""
         cluster = self._cluster
         # Let all nodes catch up first, because a lagging node with a full disk could not follow a new leader.
         index = cluster.wait_answer(cluster.wait_leader()).commit_index
@@ -179,33 +183,36 @@ class LocalFaultInjector:
             _FILL_TIMEOUT_S,
             "a node does not catch up",
         )
-        with self._filled(cluster.names):
-            leader = cluster.wait(self._refusing, _FILL_TIMEOUT_S, "no leader says that disks are full", pause_s=0.1)
-            self._read("once they were full")
+        with self._full_disks(cluster.names):
+            leader = cluster.wait(
+                self._leader_refusing_writes, _FILL_TIMEOUT_S, "no leader says that disks are full", pause_s=0.1
+            )
+            self._check_readable("once they were full")
             cluster.kill(leader)
-            self._read("without the leader")
+            self._check_readable("without the leader")
             for name in cluster.names:
                 if name != leader:
                     cluster.kill(name)
             for name in cluster.names:
-                self._top_up(name)
+                self._fill_disk(name)
                 cluster.start_node(name)
-            self._read("after a restart")
+            self._check_readable("after a restart")
         cluster.wait_ready()
 
-    def _refusing(self) -> str | None:
+    def _leader_refusing_writes(self) -> str | None:
         """Return the leader's name if it refuses writes because the disks are full, or else None.
 
         Each call first fills the disks again, because a snapshot may have freed some space.
         """
         for name in self._cluster.names:
-            self._top_up(name)
+            self._fill_disk(name)
             status = self._cluster.probe(name)
             if status and "are full" in status.refusal and status.applied_index == status.last_index:
                 return name
         return None
 
-    def _read(self, when: str) -> None:
+    def _check_readable(self, when: str) -> None:
+        """Look up the payers' accounts, and record any failure in `unread`. `when` describes the moment in words."""
         try:
             with Client(self._cluster.addresses, deadline_s=_READ_TIMEOUT_S) as client:
                 if not all(client.lookup_accounts(self._payers.accounts)):
@@ -214,24 +221,30 @@ class LocalFaultInjector:
             self.unread.append(f"{when}: {error}")
 
     @contextlib.contextmanager
-    def _filled(self, names: Sequence[str]) -> Iterator[None]:
+    def _full_disks(self, names: Sequence[str]) -> Iterator[None]:
+        """Fill the named nodes' disks, and free the space again when the context ends."""
         try:
             for name in names:
-                self._top_up(name)
+                self._fill_disk(name)
             yield
         finally:
             for name in names:
-                self._filler(name).unlink(missing_ok=True)
+                self._filler_path(name).unlink(missing_ok=True)
 
-    def _top_up(self, name: str) -> None:
+    def _fill_disk(self, name: str) -> None:
         """Fill the node's private file system to the last byte."""
-        with self._filler(name).open("ab", buffering=0) as file:
+        with self._filler_path(name).open("ab", buffering=0) as file:
+            # Write large blocks until the disk refuses them, and then single bytes.
             for size_bytes in (1 << 16, 1):
                 with contextlib.suppress(OSError):
                     while True:
                         file.write(bytes(size_bytes))
 
-    def _filler(self, name: str) -> Path:
+    def _filler_path(self, name: str) -> Path:
+        """Return the file that fills this node's disk.
+
+        Raises AssertionError unless the node's folder is a mount point, so that the machine's own disk is never filled.
+        """
         disk = self._cluster.config.node(name).data.parent
         if not disk.is_mount():
             raise AssertionError(f"{disk} is not a file system of the drill's")
@@ -261,7 +274,11 @@ class FaultsOptions:
 
 
 def isolate(kinds: list[str] | None, say: Callable[[str], None]) -> list[str]:
-    """Enter private network and mount namespaces if the faults need them. Return the fault kinds that can run."""
+    """Enter private network and mount namespaces if the faults need them. Return the fault kinds that can run.
+
+    `kinds` are the faults that the user named, or None for all that are possible here. Without namespaces, a named
+    fault that needs them raises ConfigError, while None just leaves such faults out.
+    """
     if kinds is not None and {*kinds}.isdisjoint(ISOLATED_KINDS):
         return kinds
     try:
@@ -288,20 +305,21 @@ def drill_faults(options: FaultsOptions, folder: Path, drill_log: DrillLog, say:
     cluster = LocalCluster(folder, is_new=True, environment=environment)
     has_small_disks = bool({*DISK_KINDS} & {*options.kinds})
     per_s = _PAYMENTS_MAX / (60 * options.minutes) if has_small_disks and options.minutes else None
-    with _disks(folder, list(hosts) if has_small_disks else []), cluster:
+    with _small_disks(folder, list(hosts) if has_small_disks else []), cluster:
         cluster.wait_ready()
         drill_log.cluster_id = cluster.config.cluster_id
         with CallerProcesses(cluster) as callers, Payers(cluster.addresses, per_s=per_s) as payers:
             callers.start("callers", {})
             drill_log.acks = payers.acks
-            strikes = LocalFaultInjector(cluster, payers, rng, hosts=hosts, clocks=folder / "clocks")
-            left = list[str]()
+            injector = LocalFaultInjector(cluster, payers, rng, hosts=hosts, clocks=folder / "clocks")
+            # The faults come in rounds, each with every kind once in random order. A round that has begun is finished.
+            round_kinds = list[str]()
             payers.wait_for_more(_PAID_BETWEEN)
-            while left or not drill_log.strikes or time.monotonic() < end_at:
-                left = left or rng.sample(options.kinds, len(options.kinds))
-                kind = left.pop()
+            while round_kinds or not drill_log.strikes or time.monotonic() < end_at:
+                round_kinds = round_kinds or rng.sample(options.kinds, len(options.kinds))
+                kind = round_kinds.pop()
                 began_at = time.monotonic()
-                victim = strikes.strike(kind)
+                victim = injector.strike(kind)
                 payers.wait_for_more(_PAID_BETWEEN)
                 lasted = TimeSpan(began_at, time.monotonic())
                 silence = gap_around(payers.acks, lasted)
@@ -319,8 +337,8 @@ def drill_faults(options: FaultsOptions, folder: Path, drill_log: DrillLog, say:
             drill_log.findings += [*verdict.findings, history.finding]
             drill_log.checked_calls = history.counts
             if "all-full" in options.kinds:
-                said = "also without the leader, and after a restart"
-                drill_log.findings.append(finding("full disks left the ledger readable", strikes.unread, said))
+                detail = "also without the leader, and after a restart"
+                drill_log.findings.append(finding("full disks left the ledger readable", injector.unread, detail))
             drill_log.lost = payments(payers, verdict.missing)
             drill_log.ledger = ledger_size(cluster.addresses[0])
         cluster.kill_all()
@@ -333,6 +351,7 @@ def _write_config(folder: Path, options: FaultsOptions) -> dict[str, str]:
     text = render_local(cluster_id="drill", ports=ports)
     hosts: dict[str, str] = {}
     for number, (peer_port, _) in enumerate(ports, start=1):
+        # In a private network, each node has its own address (127.0.0.11, 127.0.0.12 and so on), so links can be cut.
         hosts[f"n{number}"] = host = f"127.0.0.1{number if has_network else ''}"
         text = text.replace(f'peer = "127.0.0.1:{peer_port}"', f'peer = "{host}:{peer_port}"')
         # The node's folder may be a mount point, so the data goes into a subfolder that can be deleted.
@@ -343,7 +362,7 @@ def _write_config(folder: Path, options: FaultsOptions) -> dict[str, str]:
 
 
 @contextlib.contextmanager
-def _disks(folder: Path, names: Sequence[str]) -> Iterator[None]:
+def _small_disks(folder: Path, names: Sequence[str]) -> Iterator[None]:
     """Mount a small private file system for each named node, and unmount them all when the context ends."""
     with contextlib.ExitStack() as mounted:
         for name in names:

@@ -30,6 +30,7 @@ from raftpay.ledger import Account, Transfer
 from raftpay.wire.loop_thread import new_loop
 from raftpay_lab.charts.timeline import Ack
 
+# A load runs for this long before its measured time begins.
 WARM_UP_S: Final = 0.5
 # A payer waits this long before it retries after an error.
 _PAUSE_S: Final = 0.02
@@ -41,6 +42,8 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class LoadTarget:
+    """The cluster that a load calls, and how to connect to it. Parameters of this type are named `place`."""
+
     addresses: list[str]
     # The credentials that the clients present, or None for a cluster without TLS.
     certificate: Path | None = None
@@ -60,8 +63,10 @@ class CallSchedule:
         self, seconds: float, calls_per_s: float | None = None, *, clock: Callable[[], float] = time.perf_counter
     ) -> None:
         self.clock = clock
+        # The time at which the next call is due, and the time between two calls (None without a fixed rate).
         self._next_s = clock()
         self._interval_s = None if calls_per_s is None else 1 / calls_per_s
+        # The measured period, which begins after the warm-up.
         self.begin_s = self._next_s + WARM_UP_S
         self.end_s = self.begin_s + seconds
 
@@ -176,15 +181,19 @@ def run_load(load: Coroutine[None, None, T], *, is_paced: bool = False) -> T:
         return runner.run(load)
 
 
+# `Payers` pay between this many accounts, by default with TASKS concurrent payers.
 ACCOUNTS: Final = 50
 TASKS: Final = 8
 # How many payments per second a drill sends to a production cluster.
-_LIVE_PER_S: Final = 200
+_PRODUCTION_PER_S: Final = 200
+# The default number of payments in each call of `Payers`.
 BATCH: Final = 5
+# A drill fails if no payment is answered for this long.
 SILENCE_MAX_S: Final = 45.0
 # Each transfer carries the longest allowed reference, so that the journals grow quickly.
 _REFERENCE: Final = "r" * 140
-_OPEN: Final = 0
+# The two values in `Payers._answers` that are not the time of an acknowledgement.
+_UNANSWERED: Final = 0
 _REFUSED: Final = -1
 
 
@@ -208,12 +217,15 @@ class BackgroundLoad(LoadGenerator):
         self._is_paced = is_paced
         # One entry for each answered call. Entries older than the latest `acks_max` may be dropped.
         self.acks: list[Ack] = []
+        # The number of payments answered so far, including refused ones.
         self.answered = 0
+        # This is notified after each answer, and when the load ends.
         self._progress = threading.Condition()
+        # `_ended` gets the outcome of the load's thread. Cancelling `_abandoned` tells that thread to stop at once.
         self._ended: Future[None] = Future()
         self._abandoned: Future[None] = Future()
         # The thread is a daemon, so that it cannot keep the process alive after a drill is interrupted.
-        self._thread = threading.Thread(target=self._live, name="raftpay-payers", daemon=True)
+        self._thread = threading.Thread(target=self._thread_main, name="raftpay-payers", daemon=True)
 
     def start(self) -> Self:
         self._thread.start()
@@ -231,17 +243,17 @@ class BackgroundLoad(LoadGenerator):
         """
         now = time.monotonic()
         end_s = now + at_most_s
-        silent_s = now + SILENCE_MAX_S
-        seen = self.answered
-        target = seen + count
+        give_up_s = now + SILENCE_MAX_S
+        last_answered = self.answered
+        target = last_answered + count
         with self._progress:
             while self.answered < target and now < end_s and not self._ended.done():
-                self._progress.wait(min(end_s, silent_s) - now)
+                self._progress.wait(min(end_s, give_up_s) - now)
                 now = time.monotonic()
-                if self.answered > seen:
-                    seen = self.answered
-                    silent_s = now + SILENCE_MAX_S
-                elif now >= silent_s:
+                if self.answered > last_answered:
+                    last_answered = self.answered
+                    give_up_s = now + SILENCE_MAX_S
+                elif now >= give_up_s:
                     raise LocalClusterError(f"no payment was answered for {SILENCE_MAX_S:g} s")
         self.check()
 
@@ -277,9 +289,9 @@ class BackgroundLoad(LoadGenerator):
                 del self.acks[: len(self.acks) // 2]
             self._progress.notify_all()
 
-    def _live(self) -> None:
+    def _thread_main(self) -> None:
         try:
-            run_load(self._run(), is_paced=self._is_paced)
+            run_load(self._generate_until_abandoned(), is_paced=self._is_paced)
         except BaseException as error:  # noqa: BLE001 - whoever waits for the payers raises it
             self._ended.set_exception(error)
         else:
@@ -287,7 +299,7 @@ class BackgroundLoad(LoadGenerator):
         with self._progress:
             self._progress.notify_all()
 
-    async def _run(self) -> None:
+    async def _generate_until_abandoned(self) -> None:
         work = asyncio.create_task(self._generate())
         asyncio.wrap_future(self._abandoned).add_done_callback(lambda _: work.cancel())
         with suppress(asyncio.CancelledError):
@@ -326,7 +338,7 @@ class Payers(BackgroundLoad):
         self.refused = 0
         # Maps the name of each kind of refusal that occurred to its explanation.
         self.refusals: dict[str, str] = {}
-        # For each transfer number: the ledger time in its acknowledgement, or _OPEN if unanswered, or _REFUSED.
+        # For each transfer number: the ledger time in its acknowledgement, _UNANSWERED or _REFUSED.
         self._answers = array("q")
 
     # --- queries about the transfers sent and their answers
@@ -343,6 +355,7 @@ class Payers(BackgroundLoad):
             f"{self._name}:{number}",
             self._account(debit),
             self._account((debit + distance) % ACCOUNTS),
+            # The two primes scatter the amounts over 1 to 99,991.
             1 + number * 7_919 % 99_991,
             reference=_REFERENCE,
         )
@@ -353,8 +366,11 @@ class Payers(BackgroundLoad):
         return len(self._answers)
 
     def open(self, first: int = 0) -> list[int]:
-        """Return the numbers of the transfers that are sent but unanswered, and so may or may not be in the ledger."""
-        return [number for number, answer in enumerate(self._answers[first:], first) if answer == _OPEN]
+        """Return the numbers of the transfers that are sent but unanswered, and so may or may not be in the ledger.
+
+        Only the numbers from `first` on are considered.
+        """
+        return [number for number, answer in enumerate(self._answers[first:], first) if answer == _UNANSWERED]
 
     def acknowledged_at(self, number: int) -> int | None:
         """Return the ledger time in a transfer's acknowledgement, or None if it has none.
@@ -362,20 +378,21 @@ class Payers(BackgroundLoad):
         For a resent transfer, this can be later than the time at which the transfer was made.
         """
         answer = self._answers[number]
-        return None if answer in (_OPEN, _REFUSED) else answer
+        return None if answer in (_UNANSWERED, _REFUSED) else answer
 
     def acknowledged(self) -> Iterator[int]:
         """Yield the numbers of the transfers that were acknowledged as successful."""
-        return (number for number, answer in enumerate(self._answers) if answer not in (_OPEN, _REFUSED))
+        return (number for number, answer in enumerate(self._answers) if answer not in (_UNANSWERED, _REFUSED))
 
     # --- the methods below run on the payers' own event loop
 
     async def _pay(self, client: AsyncClient) -> None:
         while (began_s := await self._schedule.turn()) is not None:
-            self._answers.extend([_OPEN] * self._batch)
+            self._answers.extend([_UNANSWERED] * self._batch)
             await self._run_to_completion(self._create, client, range(self.sent - self._batch, self.sent), began_s)
 
     async def _create(self, client: AsyncClient, numbers: range) -> int:
+        """Send the transfers with these numbers, store their answers, and return how many were answered."""
         outcomes = await client.create_transfers([self.transfer(number) for number in numbers])
         for number, outcome in zip(numbers, outcomes, strict=True):
             self._answers[number] = outcome.timestamp if outcome.is_ok else _REFUSED
@@ -390,10 +407,11 @@ class Payers(BackgroundLoad):
     async def _generate(self) -> None:
         async with self.place.client() as client:
             await client.create_accounts([Account(account, self.currency) for account in self.accounts])
+        # Drop the calls that came due while the accounts were being opened.
         self._schedule.skip_backlog()
         await super()._generate()
 
 
 def live_payers(addresses: Iterable[str], certificate: Path | None) -> Payers:
     """Return payers for a cluster that is in use. They pay slowly, and in the test currency."""
-    return Payers(addresses, currency="XTS", per_s=_LIVE_PER_S, certificate=certificate)
+    return Payers(addresses, currency="XTS", per_s=_PRODUCTION_PER_S, certificate=certificate)

@@ -24,10 +24,11 @@ from raftpay_lab.drills.verification import DrillFinding, ledger_size, verify_le
 
 # The load remembers every answer, and its payments stay in the ledger, so it ends by itself after this many.
 PAYMENTS_MAX: Final = 1_000_000
+# The report keeps only this many of the latest events.
 EVENTS_MAX: Final = 5_000
 # ISO 4217 reserves XTS for tests, so the load does not change the totals of real currencies.
 _CURRENCY: Final = "XTS"
-_LOOK_S: Final = 0.2
+_POLL_S: Final = 0.2
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,21 +78,23 @@ class LocalLoad:
         drill_log.acks = payers.acks
         with payers:
             with contextlib.suppress(KeyboardInterrupt):
-                self._follow(lambda: payers.has_ended or payers.sent >= PAYMENTS_MAX, self._options.seconds)
+                self._show_events_until(lambda: payers.has_ended or payers.sent >= PAYMENTS_MAX, self._options.seconds)
             payers.stop()
             try:
-                self._check()
+                self._check_ledger()
             except RaftpayError as error:
                 drill_log.findings.append(DrillFinding(NOT_CHECKED, is_good=False, found=str(error)))
-                # Count the silence at the end as an outage too.
+                # An empty acknowledgement at the present time makes the report count the final silence as an outage
+                # too.
                 payers.acks.append(Ack(time.monotonic(), 0, 0.0))
         self._read_timeline()
         record_action(self._options.directory, "load stopped")
 
-    def _follow(self, is_done: Callable[[], bool], seconds: float) -> None:
+    def _show_events_until(self, is_done: Callable[[], bool], seconds: float) -> None:
+        """Keep passing on the cluster's events until `is_done` returns true, but for at most `seconds`."""
         end_s = time.monotonic() + seconds
         while not is_done() and time.monotonic() < end_s:
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
             self._read_timeline()
 
     def _read_timeline(self) -> None:
@@ -100,16 +103,19 @@ class LocalLoad:
         for event in events:
             self._on_event(event)
 
-    def _check(self) -> None:
+    def _check_ledger(self) -> None:
         """Check the payments on every up-to-date node. Raises RaftpayError if no node is up to date."""
         drill_log = self._drill_log
         payers = self._payers
         deadline_s = self._options.deadline_s
         self._say(f"The load has ended; waiting up to {deadline_s:g} s for the last answers and the nodes")
-        self._follow(lambda: payers.has_ended, deadline_s)
+        self._show_events_until(lambda: payers.has_ended, deadline_s)
         payers.check()
-        self._follow(lambda: self._running() <= self._current().keys(), deadline_s if payers.has_ended else 0)
-        nodes = self._current()
+        # If all payments were answered, wait until every running node has caught up too.
+        self._show_events_until(
+            lambda: self._running_nodes() <= self._up_to_date_nodes().keys(), deadline_s if payers.has_ended else 0
+        )
+        nodes = self._up_to_date_nodes()
         if not (payers.has_ended and payers.answered and nodes):
             raise LocalClusterError(
                 f"the cluster took no payments at the end; {len(payers.open()):,} have no answer. Before a load ends, "
@@ -122,11 +128,11 @@ class LocalLoad:
         drill_log.lost = payments(payers, verdict.missing)
         drill_log.ledger = ledger_size(next(iter(nodes.values())), certificate)
 
-    def _running(self) -> set[str]:
+    def _running_nodes(self) -> set[str]:
         nodes = send(self._options.directory, ControlRequest("list")).nodes
         return {node.name for node in nodes if node.state == NodeState.RUNNING}
 
-    def _current(self) -> dict[str, str]:
+    def _up_to_date_nodes(self) -> dict[str, str]:
         """Return the addresses of the nodes that answer a linearizable read, and so have applied every payment."""
         certificate = self._options.config.certificate
         serving = ask_all(self._addresses, lambda address: is_serving(address, certificate=certificate))

@@ -18,8 +18,9 @@ from typing import Final
 from raftpay.errors import ConfigError, LocalClusterError
 
 _TOOLS: Final = ("ip", "mount")
-_NEW_MOUNTS: Final = 0x00020000
-_NEW_NETWORK: Final = 0x40000000
+# The flags of unshare(2) for a new mount namespace and a new network namespace.
+_CLONE_NEWNS: Final = 0x00020000
+_CLONE_NEWNET: Final = 0x40000000
 
 
 def enter_namespaces() -> None:
@@ -34,7 +35,7 @@ def enter_namespaces() -> None:
     if missing := [tool for tool in _TOOLS if shutil.which(tool) is None]:
         raise ConfigError(f"the program {missing[0]!r} is missing, which is in the package iproute2 or mount")
     libc = ctypes.CDLL(None, use_errno=True)
-    if libc.unshare(_NEW_MOUNTS | _NEW_NETWORK) != 0:
+    if libc.unshare(_CLONE_NEWNS | _CLONE_NEWNET) != 0:
         raise ConfigError(
             f"this machine permits no private network ({os.strerror(ctypes.get_errno())}), as in many containers: "
             "run the drill outside of it"
@@ -43,7 +44,7 @@ def enter_namespaces() -> None:
     _run("mount", "--make-rprivate", "/")
     _run("ip", "link", "set", "lo", "up")
     # The rule that routes local addresses normally comes first, so the drill's packet-dropping rules would never match.
-    # Move it behind them.
+    # Move it from priority 0 to 100, behind the drill's rules, which have priority 10.
     _run("ip", "rule", "add", "pref", "100", "lookup", "local")
     _run("ip", "rule", "del", "pref", "0")
 
@@ -62,13 +63,14 @@ class NetworkPartitions:
 
     def __init__(self, hosts: dict[str, str]) -> None:
         self._hosts = hosts
-        self._ways: set[tuple[str, str]] = set()
+        # The (sender, receiver) pairs whose packets are being dropped.
+        self._cut_links: set[tuple[str, str]] = set()
 
     def cut(self, sender: str, receiver: str) -> None:
         """Drop every packet from `sender` to `receiver`. Packets in the other direction still arrive."""
-        if (sender, receiver) not in self._ways:
+        if (sender, receiver) not in self._cut_links:
             self._rule("add", sender, receiver)
-            self._ways.add((sender, receiver))
+            self._cut_links.add((sender, receiver))
 
     def isolate(self, name: str) -> None:
         """Drop all packets between this node and every other node, in both directions."""
@@ -77,9 +79,9 @@ class NetworkPartitions:
                 self.cut(sender, receiver)
 
     def heal(self) -> None:
-        for sender, receiver in sorted(self._ways):
+        for sender, receiver in sorted(self._cut_links):
             self._rule("del", sender, receiver)
-        self._ways.clear()
+        self._cut_links.clear()
 
     def _rule(self, verb: str, sender: str, receiver: str) -> None:
         _run("ip", "rule", verb, "pref", "10", "from", self._hosts[sender], "to", self._hosts[receiver], "blackhole")

@@ -4,6 +4,9 @@
 runs five nodes in three zones, and loses the leader's zone. No zone has a majority of the nodes, so every acknowledged
 payment is also on a disk in another zone, and none is lost. An asynchronous backup or standby cannot promise that,
 because it always lags a little.
+
+Both drills run `lose_and_replace_nodes`, while `Payers` (load.py) pay in the background. The results go into a
+`DrillLog` (report.py), and the callback `say` reports the progress.
 """
 
 import contextlib
@@ -108,6 +111,7 @@ class RealMachines:
 
     @contextlib.contextmanager
     def lost(self, name: str) -> Iterator[float]:
+        """Ask a person to take the machine away. The loss counts from the last moment at which its node answered."""
         self._say(f"Now take the machine of {name} away: switch it off, or pull its cables. The drill waits for that.")
         lost_at = time.monotonic()
         while probe(self.addresses[name], certificate=self.certificate) is not None:
@@ -160,10 +164,10 @@ def drill_node(machines: Machines, payers: Payers, drill_log: DrillLog, say: Cal
     payers.wait_for_more(drill_log.step)
     leader = _leader(machines)
     drill_log.disaster = f"{leader}, the leader, is lost"
-    survive(machines, [leader], machines.lost(leader), payers, drill_log, say=say)
+    lose_and_replace_nodes(machines, [leader], machines.lost(leader), payers, drill_log, say=say)
 
 
-def survive(
+def lose_and_replace_nodes(
     machines: Machines,
     names: Sequence[str],
     loss: AbstractContextManager[float],
@@ -184,6 +188,7 @@ def survive(
         drill_log.struck_at = lost_at
         drill_log.at_risk = payments(payers, payers.open())
         say(drill_log.disaster)
+        # The loss counts as detected once the first of the lost nodes fails to answer a probe.
         while probe(addresses[names[0]], certificate=certificate) is not None:
             pass
         drill_log.moments["detected"] = time.monotonic()
@@ -212,6 +217,7 @@ def _leader(machines: Machines) -> str:
     return leader.name
 
 
+# The zone of each node in `raftpay drill site`. The cluster file asks for a leader in _LOST_ZONE.
 ZONES: Final = {"n1": "east", "n2": "east", "n3": "west", "n4": "west", "n5": "north"}
 _LOST_ZONE: Final = "east"
 
@@ -227,7 +233,7 @@ def drill_site(folder: Path, drill_log: DrillLog, say: Callable[[str], None]) ->
         payers.wait_for_more(drill_log.step)
         cluster.wait(lambda: cluster.leader() in names or None, RECOVERY_TIMEOUT_S, f"no node of {_LOST_ZONE} leads")
         drill_log.disaster = f"zone {_LOST_ZONE} ({', '.join(names)}), the leader's, is lost"
-        survive(NewMachines(cluster), names, _lost(cluster, names), payers, drill_log, say=say)
+        lose_and_replace_nodes(NewMachines(cluster), names, _lost_zone(cluster, names), payers, drill_log, say=say)
         cluster.kill_all()
 
 
@@ -240,7 +246,7 @@ def _write_config(folder: Path) -> None:
 
 
 @contextlib.contextmanager
-def _lost(cluster: LocalCluster, names: list[str]) -> Iterator[float]:
+def _lost_zone(cluster: LocalCluster, names: list[str]) -> Iterator[float]:
     """Freeze the named nodes during the context, then restart them with empty disks.
 
     They are frozen rather than killed because a lost zone closes no connections. The other nodes and the clients then

@@ -1,6 +1,10 @@
 """Defines the report of a drill, with the figures that an auditor asks for, and computes it from a `DrillLog`.
 
 The field names of the Structs are part of the format of report.json: add new fields, but never rename one.
+
+A drill fills a `DrillLog` while it runs. Afterwards runner.py calls `conclude`, which turns the log into a
+`DrillReport`. A *strike* is one injected fault, and a *finding* is the outcome of one check, whether it passed or
+failed. *RTO* is the time without payments, and *RPO* is the age of the oldest payment that was lost.
 """
 
 import datetime
@@ -34,6 +38,7 @@ from raftpay_lab.drills.verification import DrillFinding, LedgerSize
 FORMAT_VERSION: Final = 1
 # If the ledger could not be read at all, the report gets a failed finding with this text as its claim.
 NOT_CHECKED: Final = "the ledger could be checked"
+# The chart of payments per second has at most this many time buckets.
 _BUCKETS_MAX: Final = 200
 
 
@@ -109,6 +114,7 @@ class ZoneCase(Struct, frozen=True, kw_only=True):
 
     zone: str
     kind: str
+    # Whether the backup target was unreachable during the fault too.
     is_store_away: bool
     lasted: TimeSpan
     # The RTO: the longest time for which a payment of each caller waited for its acknowledgement.
@@ -145,7 +151,8 @@ class WebhookCounts(Struct, frozen=True, kw_only=True):
 
     received: int
     lost: int
-    # A doubled payment came in two events. A repeated one came twice in the same event, whose id tells the receiver so.
+    # A payment is doubled if it came in two different events. A repeat is the same event delivered again, which the
+    # receiver recognises by the event's id.
     doubled: int
     repeated: int
 
@@ -168,8 +175,11 @@ class DrillReport(Struct, frozen=True, kw_only=True):
     # The start time, in ISO 8601 format.
     began_at: str
     seconds: float
+    # Whether every check in `findings` passed.
     is_good: bool
     findings: list[DrillFinding]
+    # None unless the drill has one moment of disaster to count from. Drills with many faults list them in `strikes`, or
+    # in `cases` for the gray-failure drill.
     recovery: RecoveryTimes | None = None
     strikes: list[InjectedFault] = []
     cases: list[GrayCase] = []
@@ -189,11 +199,13 @@ class DrillReport(Struct, frozen=True, kw_only=True):
     # The time without an acknowledged payment: around the disaster if there was exactly one, else the longest gap.
     # With `zone_cases`, it is the longest wait of any caller.
     outage_s: float
+    # The chart's data: labelled events, rows of periods below the plot, and the payments in each time bucket.
     marks: list[ChartMark]
     bands: list[Band]
     payments: Series
     # The URL of the backup, or "" if the drill used none.
     target: str = ""
+    # Who ran the drill and on which machine, or "" if that was not recorded.
     operator: str = ""
     host: str = ""
     # The ledger's size at the disaster, or at the end of a drill with many faults. None if it was not measured.
@@ -208,12 +220,16 @@ class DrillReport(Struct, frozen=True, kw_only=True):
 
     @property
     def is_checked(self) -> bool:
+        """Return False if the ledger could not be read, so that the drill has no verdict on it."""
         return all(finding.claim != NOT_CHECKED for finding in self.findings)
 
 
 @dataclass(slots=True)
 class DrillLog:
-    """Collects what a drill observes while it runs. All moments come from the monotonic clock."""
+    """Collects what a drill observes while it runs. All moments come from the monotonic clock.
+
+    A field without a comment has the meaning of the `DrillReport` field of the same name.
+    """
 
     drill: str
     scope: str
@@ -225,6 +241,7 @@ class DrillLog:
     began: datetime.datetime = field(default_factory=lambda: datetime.datetime.now(tz=datetime.UTC))
     # The moment of the disaster, or None in a drill with many faults.
     struck_at: float | None = None
+    # The disaster's label in the chart, such as "all disks are lost".
     disaster: str = ""
     # The moment of each recovery step, keyed by the field name in `RecoveryTimes` without its `_s` suffix.
     moments: dict[str, float] = field(default_factory=dict)
@@ -262,34 +279,37 @@ _PHASES: Final = {
 def conclude(drill_log: DrillLog) -> DrillReport:
     """Compute a drill's report from what the drill observed."""
     acks = sorted(drill_log.acks, key=lambda ack: ack.at_s)
-    starts = [ack.at_s for ack in acks[:1]] + ([] if drill_log.struck_at is None else [drill_log.struck_at])
-    zero = min(starts, default=0.0)
-    wall_zero = time.time() - time.monotonic() + zero
-    events = [replace(one, time_s=one.time_s - wall_zero) for one in sorted(drill_log.events, key=event_order)]
-    acks = [Ack(ack.at_s - zero, ack.payments, ack.latency_s) for ack in acks]
+    # The report's times count from the first acknowledgement or the disaster, whichever came first.
+    first_moments = [ack.at_s for ack in acks[:1]] + ([] if drill_log.struck_at is None else [drill_log.struck_at])
+    origin_s = min(first_moments, default=0.0)
+    wall_origin_s = time.time() - time.monotonic() + origin_s
+    events = [replace(item, time_s=item.time_s - wall_origin_s) for item in sorted(drill_log.events, key=event_order)]
+    acks = [Ack(ack.at_s - origin_s, ack.payments, ack.latency_s) for ack in acks]
     recovery = None
     marks = list[ChartMark]()
     bands = list[Band]()
     if (struck_at := drill_log.struck_at) is not None:
-        since = {name: at - struck_at for name, at in drill_log.moments.items()}
-        recovery = RecoveryTimes(**{f"{name}_s": since.get(name) for name in _PHASES})
-        struck_s = struck_at - zero
+        step_after_s = {name: at - struck_at for name, at in drill_log.moments.items()}
+        recovery = RecoveryTimes(**{f"{name}_s": step_after_s.get(name) for name in _PHASES})
+        struck_s = struck_at - origin_s
         marks.append(ChartMark(MarkKind.KILLED, struck_s, drill_log.disaster))
         if (paid_s := recovery.first_payment_s) is not None:
             marks.append(ChartMark(MarkKind.CAUGHT_UP, struck_s + paid_s, "first payment"))
         bands = [
             Band(_PHASES[phase], [TimeSpan(struck_s, struck_s + after_s)])
-            for phase, after_s in sorted(since.items(), key=lambda one: one[1])
+            for phase, after_s in sorted(step_after_s.items(), key=lambda item: item[1])
         ]
     strikes = [
-        InjectedFault(one.kind, one.node, TimeSpan(one.lasted.start_s - zero, one.lasted.end_s - zero), one.silence_s)
-        for one in drill_log.strikes
+        InjectedFault(
+            item.kind, item.node, TimeSpan(item.lasted.start_s - origin_s, item.lasted.end_s - origin_s), item.silence_s
+        )
+        for item in drill_log.strikes
     ]
     zone_cases = [
-        replace(one, lasted=TimeSpan(one.lasted.start_s - zero, one.lasted.end_s - zero))
-        for one in drill_log.zone_cases
+        replace(item, lasted=TimeSpan(item.lasted.start_s - origin_s, item.lasted.end_s - origin_s))
+        for item in drill_log.zone_cases
     ]
-    waits_s = [max(one.python_wait_s, one.http_wait_s, one.return_wait_s) for one in zone_cases]
+    waits_s = [max(item.python_wait_s, item.http_wait_s, item.return_wait_s) for item in zone_cases]
     bands += _fault_bands([*strikes, *drill_log.cases, *zone_cases])
     end_s = max([0.0, *(span.end_s for band in bands for span in band.spans), *(ack.at_s for ack in acks[-1:])])
     return DrillReport(
@@ -330,14 +350,23 @@ def conclude(drill_log: DrillLog) -> DrillReport:
 def _event_marks(events: Sequence[ClusterEvent], end_s: float) -> list[ChartMark]:
     """Return chart marks for all the tester's actions, and for the elections too if there is room for their labels."""
     shown = [event for event in events if 0 <= event.time_s <= end_s]
-    marks = [ChartMark(MarkKind.STARTED, one.time_s, one.text.partition(":")[0]) for one in shown if one.kind == ACTION]
-    elected = [ChartMark(MarkKind.ELECTED, one.time_s, f"{one.node} elected") for one in shown if one.kind == "elected"]
+    marks = [
+        ChartMark(MarkKind.STARTED, shown_event.time_s, shown_event.text.partition(":")[0])
+        for shown_event in shown
+        if shown_event.kind == ACTION
+    ]
+    elected = [
+        ChartMark(MarkKind.ELECTED, shown_event.time_s, f"{shown_event.node} elected")
+        for shown_event in shown
+        if shown_event.kind == "elected"
+    ]
     return marks + elected if len(marks + elected) <= LABELS_MAX else marks
 
 
 def _fault_bands(faults: Sequence[InjectedFault | GrayCase | ZoneCase]) -> list[Band]:
-    kinds = dict.fromkeys(one.kind for one in faults)
-    return [Band(kind, [one.lasted for one in faults if one.kind == kind]) for kind in kinds]
+    """Return one row of the chart for each kind of fault, with the periods in which such a fault lasted."""
+    kinds = dict.fromkeys(fault.kind for fault in faults)
+    return [Band(kind, [fault.lasted for fault in faults if fault.kind == kind]) for kind in kinds]
 
 
 def _outage_s(acks: Sequence[Ack], marks: Sequence[ChartMark]) -> float:

@@ -1,4 +1,9 @@
-"""Renders a drill's report as one self-contained HTML page, for screen and print. The CLI reuses its table rows."""
+"""Renders a drill's report as one self-contained HTML page, for screen and print. The CLI reuses its table rows.
+
+runner.py calls `render_page`, which fills the template page.html. Each drill fills only some fields of `DrillReport`
+(report.py), and the page shows the tables for those. RTO is the time without payments, and RPO is the age of the oldest
+payment that was lost.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from html import escape
@@ -20,6 +25,7 @@ from raftpay_lab.drills.system import CUTOFF, STRIKES
 from raftpay_lab.drills.verification import ALL_THERE
 from raftpay_lab.drills.zones import MAIN, ZONE_FAULTS
 
+# The page's title for each value of `DrillReport.drill`. "load" is `raftpay local load`.
 _TITLES: Final = {
     "faults": "Drill: faults under load",
     "gray": "Drill: a node is sick, but does not fail",
@@ -34,6 +40,7 @@ _TITLES: Final = {
     "load": "Payments under faults by hand",
     "harmless": "Drill: harmless events cause no automatic recovery",
 }
+# For each step of a recovery: its field in `RecoveryTimes` without the suffix `_s`, its label and its explanation.
 _PHASES: Final = (
     ("detected", "Detected", "a program that watches the cluster noticed"),
     ("decided", "Recovery begun", "the drill decided by itself; add the time that your people take"),
@@ -55,8 +62,8 @@ def render_page(report: DrillReport) -> str:
         facts=escape(facts),
         mood="good" if report.is_good else "bad",
         verdict=_verdict(report),
-        figures="\n".join(_figures(report)),
-        picture=_picture(report),
+        figures="\n".join(_headline_figures(report)),
+        picture=_chart(report),
         tables="\n".join(_tables(report)),
         footer=escape(f"Measured by raftpay {report.release} in one run. {_footnote(report)}"),
     )
@@ -128,6 +135,7 @@ def placement_summary(report: DrillReport) -> Iterator[tuple[str, str]]:
     """Yield the table rows that sum up `raftpay drill zones`. Other drills have none."""
     if (cost := report.distance) is not None:
         more_ms = cost.single_ms - cost.undelayed_single_ms
+        # Dividing by NaN instead of 0 shows "nan" rather than raising an error.
         share = cost.callers_per_s / (cost.undelayed_callers_per_s or nan)
         singles = f"{cost.single_ms:.1f} against {cost.undelayed_single_ms:.1f} ms"
         rates = f"{cost.callers_per_s:,.0f} against {cost.undelayed_callers_per_s:,.0f} a second"
@@ -158,25 +166,35 @@ def outage(report: DrillReport | PastDrill) -> str:
 
 def lost_count(report: DrillReport | PastDrill) -> str:
     """Format the number of lost payments. Zero becomes "unknown" if the drill failed before verifying the ledger."""
-    is_judged = isinstance(report, DrillReport) and report.cases and ALL_THERE in (one.claim for one in report.findings)
+    # The gray-failure and zone drills can fail for another reason although they have verified the ledger.
+    is_verified = (
+        isinstance(report, DrillReport) and report.cases and ALL_THERE in (finding.claim for finding in report.findings)
+    )
     if isinstance(report, DrillReport) and report.zone_cases:
-        is_judged = report.zone_cases[-1].lost is not None
-    return f"{report.lost.count:,}" if report.is_good or is_judged or report.lost.count else "unknown"
+        is_verified = report.zone_cases[-1].lost is not None
+    return f"{report.lost.count:,}" if report.is_good or is_verified or report.lost.count else "unknown"
 
 
 def lost_words(report: DrillReport) -> str:
-    """Return the words that say what became of the lost payments, such as "lost and brought back"."""
+    """Return the words that say what became of the lost payments, such as "lost and brought back".
+
+    Only the system drill brings lost payments back from the old disks. In its disaster CUTOFF, an operator decides that
+    some of them stay lost, so there the word is "reconciled".
+    """
     if report.drill != "system" or not report.is_good or not report.lost.count:
         return "lost"
-    return "lost and reconciled" if any(one.kind == CUTOFF for one in report.strikes) else "lost and brought back"
+    return "lost and reconciled" if any(strike.kind == CUTOFF for strike in report.strikes) else "lost and brought back"
 
 
-def amounts(some: PaymentSums) -> str:
+def amounts(payment_sums: PaymentSums) -> str:
     """Format the total of each currency, such as "1,234.50 EUR"."""
-    return ", ".join(f"{_grouped(money.format(amount, currency))} {currency}" for currency, amount in some.sums.items())
+    return ", ".join(
+        f"{_with_thousands_separators(money.format(amount, currency))} {currency}"
+        for currency, amount in payment_sums.sums.items()
+    )
 
 
-def _grouped(amount: str) -> str:
+def _with_thousands_separators(amount: str) -> str:
     whole, point, decimals = amount.partition(".")
     return f"{int(whole):,}{point}{decimals}"
 
@@ -187,7 +205,8 @@ def _verdict(report: DrillReport) -> str:
     return "FAILED" if report.is_checked else "NO VERDICT"
 
 
-def _figures(report: DrillReport) -> Iterator[str]:
+def _headline_figures(report: DrillReport) -> Iterator[str]:
+    """Yield the HTML of the four large figures at the top of the page."""
     recovery = report.recovery
     yield _figure(outage(report), "without payments" if recovery else "longest time without payments")
     yield _figure(lost_count(report), f"acknowledged payments {lost_words(report)}", is_bad=_has_loss(report))
@@ -210,13 +229,15 @@ def _figure(value: str, name: str, *, is_bad: bool = False) -> str:
     return f"<div{' class=bad' if is_bad else ''}><strong>{value}</strong><span>{name}</span></div>"
 
 
-def _picture(report: DrillReport) -> str:
+def _chart(report: DrillReport) -> str:
+    """Return the SVG chart: the p50 latency over time for the gray-failure drill, and otherwise the payment rate."""
     if report.cases:
+        # With buckets of one second, the chart plots each value unchanged, so it can show milliseconds.
         p50s = Series(1.0, [ceil(ms or 0) for ms in report.p50_ms] or [0])
         title = "How long a payment took (p50), as clients saw it"
-        below = "below: while a node was sick"
-        return render(p50s, [], None, title=title, subtitle=below, bands=report.bands, unit="milliseconds")
-    below = (
+        subtitle = "below: while a node was sick"
+        return render(p50s, [], None, title=title, subtitle=subtitle, bands=report.bands, unit="milliseconds")
+    subtitle = (
         "below: how long each fault lasted"
         if report.strikes or report.zone_cases
         else "below: the time until each step"
@@ -226,7 +247,7 @@ def _picture(report: DrillReport) -> str:
         report.marks,
         None,
         title="Payments per second, as clients saw them",
-        subtitle="the timeline below has every event" if report.drill == "load" else below,
+        subtitle="the timeline below has every event" if report.drill == "load" else subtitle,
         bands=report.bands,
         since="the disaster" if report.marks and report.marks[0].at_s == 0 else "the first acknowledgement",
     )
@@ -234,7 +255,7 @@ def _picture(report: DrillReport) -> str:
 
 def _tables(report: DrillReport) -> Iterator[str]:
     if report.drill == "load":
-        yield from (_checks(report), _timeline(report))
+        yield from (_checks_table(report), _timeline_table(report))
         return
     yield _table("What was drilled", (), subject(report))
     if report.recovery is not None:
@@ -246,13 +267,13 @@ def _tables(report: DrillReport) -> Iterator[str]:
                 amounts(report.at_risk),
                 "unanswered or not yet safe at that moment",
             ),
-            ("Lost", lost_count(report), amounts(report.lost), _lost(report)),
+            ("Lost", lost_count(report), amounts(report.lost), _loss_note(report)),
         ]
-        moods = ("", "bad" if _has_loss(report) else "")
-        yield _table("Payments", ("", "count", "sum", ""), affected, numbers=(1, 2), row_classes=moods)
+        row_classes = ("", "bad" if _has_loss(report) else "")
+        yield _table("Payments", ("", "count", "sum", ""), affected, numbers=(1, 2), row_classes=row_classes)
     if report.strikes:
         yield _table(
-            "Faults", ("kind", "times", "longest time without payments", ""), list(_strikes(report)), numbers=(1, 2)
+            "Faults", ("kind", "times", "longest time without payments", ""), list(_fault_rows(report)), numbers=(1, 2)
         )
     if report.cases:
         yield _table("Sick nodes", CASE_HEADS, map(case_row, report.cases), numbers=range(2, len(CASE_HEADS)))
@@ -262,35 +283,36 @@ def _tables(report: DrillReport) -> Iterator[str]:
         rows = map(zone_row, report.zone_cases)
         yield _table("Lost zones", ZONE_HEADS, rows, numbers=range(3, len(ZONE_HEADS)))
         yield _table("Faults", (), {case.kind: ZONE_FAULTS[case.kind] for case in report.zone_cases}.items())
-    yield _checks(report)
+    yield _checks_table(report)
     if report.is_good:
         yield _table("What standards ask", ("standard", "asks", "this drill"), list(answers(report)))
 
 
-def _checks(report: DrillReport) -> str:
+def _checks_table(report: DrillReport) -> str:
     rows = [(finding.claim, "yes" if finding.is_good else "NO", finding.found) for finding in report.findings]
     rows += [(name, "", nodes) for name, nodes in unchecked_nodes(report)]
-    moods = ["" if finding.is_good else "bad" for finding in report.findings]
-    return _table("What was checked", ("", "holds", "found"), rows, row_classes=moods)
+    row_classes = ["" if finding.is_good else "bad" for finding in report.findings]
+    return _table("What was checked", ("", "holds", "found"), rows, row_classes=row_classes)
 
 
-def _timeline(report: DrillReport) -> str:
+def _timeline_table(report: DrillReport) -> str:
     rows = [(f"{event.time_s:.3f} s", *event_cells(event)) for event in report.events]
     kinds = [event.kind for event in report.events]
     shown = _table("Timeline", ("after", *EVENT_HEADS), rows, numbers=(0, 2, 3, 4), row_classes=kinds)
     return f'<section class="timeline">\n{shown}\n</section>'
 
 
-def _lost(report: DrillReport) -> str:
+def _loss_note(report: DrillReport) -> str:
     if not report.lost.count:
         return "everything acknowledged is in the ledger" if report.is_good else "the drill failed"
     return f"the oldest was acknowledged {seconds(report.lost_age_s)} before the disaster"
 
 
-def _strikes(report: DrillReport) -> Iterator[Sequence[str]]:
+def _fault_rows(report: DrillReport) -> Iterator[Sequence[str]]:
+    """Yield a row for each kind of fault: its name, how often it struck, its longest outage and its description."""
     for kind in dict.fromkeys(strike.kind for strike in report.strikes):
-        found = [strike.silence_s for strike in report.strikes if strike.kind == kind]
-        yield kind, f"{len(found):,}", seconds(max(found)), (KINDS | STRIKES)[kind]
+        outages_s = [strike.silence_s for strike in report.strikes if strike.kind == kind]
+        yield kind, f"{len(outages_s):,}", seconds(max(outages_s)), (KINDS | STRIKES)[kind]
 
 
 def _table(
@@ -301,13 +323,19 @@ def _table(
     numbers: Sequence[int] = (),
     row_classes: Sequence[str] = (),
 ) -> str:
+    """Return an HTML table under a heading. With empty `heads`, it has no header row.
+
+    `numbers` has the indexes of the columns that are styled as numbers. `row_classes` has a CSS class, or "", for each
+    of the first rows.
+    """
+
     def line(cells: Sequence[str], tag: str, row_class: str | None = None) -> str:
-        made = (
+        html_cells = (
             f"<{tag}{' class=number' if column in numbers else ''}>{escape(cell)}</{tag}>"
             for column, cell in enumerate(cells)
         )
         opening = f'<tr class="{escape(row_class)}">' if row_class else "<tr>"
-        return f"{opening}{''.join(made)}</tr>"
+        return f"{opening}{''.join(html_cells)}</tr>"
 
     body = "\n".join(line(row, "td", row_class) for row, row_class in zip_longest(rows, row_classes))
     return f"<h2>{title}</h2>\n<table>\n{line(heads, 'th') if heads else ''}\n{body}\n</table>"

@@ -1,4 +1,7 @@
-"""Restores a backup in one call, without the checks and the advice of `raftpay restore`."""
+"""Restores a backup in one call, without the checks and the advice of `raftpay restore`.
+
+The drills and the tests use this to get a restored cluster without the command line.
+"""
 
 from collections.abc import Callable
 
@@ -21,10 +24,19 @@ def restore(
     point: str = "",
     lazy: LazyRestore | None = None,
 ) -> RestoreSummary:
-    """Restore a backup into the data directories of a new cluster.
+    """Restore a backup into the data directories of a new cluster, which `config` describes.
 
-    `on_damage` and `lazy` are passed to `rebuild_ledger`, and `is_copy` and `point` to `restore_into`. Raises the
-    errors of `restore_into`. If the backup is damaged, it raises CorruptionError and leaves the directories empty.
+    - `recipe` says which snapshot and which log entries of the backup to use.
+    - `now_ns` is the present time, for the summary.
+    - `sizes` must match the cluster's configuration.
+    - With `on_damage`, a damaged snapshot is reported to that callback, and an older one is used instead.
+    - `is_copy` makes the result a test copy.
+    - `point` is the command-line option that chose an earlier point in time, or "". It is saved for
+      `raftpay reconcile`.
+    - With `lazy`, the restore works as `raftpay restore --lazy` does.
+
+    Raises DataDirectoryError if a directory is not empty, and Rejected if the ledger has another cluster id. If the
+    backup is damaged, it raises CorruptionError and leaves the directories empty.
     """
     state = rebuild_ledger(
         backups, recipe, scratch_folder(next(iter(config.nodes.values())).data), sizes, on_damage=on_damage, lazy=lazy

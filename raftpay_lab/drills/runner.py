@@ -18,6 +18,7 @@ from raftpay_lab.drills.report_page import render_page
 from raftpay_lab.drills.verification import DrillFinding
 
 PAGE_NAME: Final = "report.html"
+# The subfolder for the data and logs of the drill's clusters. It is kept only if the drill fails.
 CLUSTERS_NAME: Final = "clusters"
 
 
@@ -46,9 +47,9 @@ def save(report: DrillReport, folder: Path) -> None:
     """Write the report as JSON and HTML, and delete the clusters' data if the drill passed. Raises StorageError."""
     try:
         (folder / PAGE_NAME).write_text(render_page(report), encoding="utf-8")
-        written = folder / f"{JSON_NAME}.new"
-        written.write_bytes(msgspec.json.format(msgspec.json.encode(report), indent=2) + b"\n")
-        written.replace(folder / JSON_NAME)
+        draft = folder / f"{JSON_NAME}.new"
+        draft.write_bytes(msgspec.json.format(msgspec.json.encode(report), indent=2) + b"\n")
+        draft.replace(folder / JSON_NAME)
     except OSError as error:
         raise storage_error(error, f"writing the report of the drill to {folder}") from error
     if report.is_good:

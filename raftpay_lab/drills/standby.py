@@ -1,4 +1,8 @@
-"""Implements `raftpay drill switch` and `raftpay drill promote`: a planned switchover and a failover to a standby."""
+"""Implements `raftpay drill switch` and `raftpay drill promote`: a planned switchover and a failover to a standby.
+
+`Payers` (load.py) pay in the background throughout. A switchover must lose none of their payments. A failover may lose
+the latest ones, which had not reached the backup. The results go into a `DrillLog` (report.py).
+"""
 
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -63,6 +67,7 @@ def drill_switch(
     drill_log.disaster = "the switch begins"
     with Client(list(standby.values()), deadline_s=RECOVERY_TIMEOUT_S, certificate=certificate) as client:
         client.take_over()
+    # The standby has all its nodes already, so it is fully redundant as soon as it has taken over.
     drill_log.moments["restored"] = drill_log.moments["redundant"] = time.monotonic()
     drill_log.at_risk = payments(payers, payers.open())
     payers.wait_for_more(drill_log.step)
@@ -84,10 +89,11 @@ def drill_new_switch(folder: Path, drill_log: DrillLog, say: Callable[[str], Non
 
 def drill_promote(folder: Path, drill_log: DrillLog, say: Callable[[str], None]) -> None:
     """Destroy the primary cluster, promote its standby, and measure what was lost."""
-    with _followed(folder, drill_log) as (first, standby, payers):
+    with _followed(folder, drill_log) as (primary, standby, payers):
         drill_log.disaster = "the first cluster is lost"
+        # The standby has applied everything up to this ledger time, so the failover must lose nothing before it.
         safe_ns = standby.wait_answer(standby.wait_leader()).ledger_time
-        lose_nodes(first, first.names, payers, drill_log)
+        lose_nodes(primary, primary.names, payers, drill_log)
         drill_log.moments["decided"] = time.monotonic()
         with Client(standby.addresses, deadline_s=RECOVERY_TIMEOUT_S) as client:
             client.take_over(accepts_loss=True)
@@ -104,24 +110,24 @@ def _followed(folder: Path, drill_log: DrillLog) -> Iterator[tuple[LocalCluster,
     target = folder / "backup"
     target.mkdir()
     backups = open_backups(target.as_uri(), None)
-    with LocalCluster(folder / "first", settings=f'[backup]\ntarget = "{target.as_uri()}"\n') as first:
-        drill_log.cluster_id = first.config.cluster_id
+    with LocalCluster(folder / "first", settings=f'[backup]\ntarget = "{target.as_uri()}"\n') as primary:
+        drill_log.cluster_id = primary.config.cluster_id
         drill_log.target = target.as_uri()
         config = write_config(folder / "standby", drill_log, f'[standby]\nsource = "{target.as_uri()}"\n')
-        with Payers([*first.addresses, *config.client_addresses]) as payers:
+        with Payers([*primary.addresses, *config.client_addresses]) as payers:
             drill_log.acks = payers.acks
             payers.wait_for_more(drill_log.step)
             history = wait_backed_up(backups, drill_log.cluster_id, None, index=1)
             restore_into(backups, history.recipe(history.end), config)
             with LocalCluster(folder / "standby") as standby:
                 standby.wait_ready()
-                standby.wait(lambda: _is_close(standby), RECOVERY_TIMEOUT_S, "the standby does not catch up")
-                yield first, standby, payers
+                standby.wait(lambda: _has_caught_up(standby), RECOVERY_TIMEOUT_S, "the standby does not catch up")
+                yield primary, standby, payers
                 standby.kill_all()
-        first.kill_all()
+        primary.kill_all()
 
 
-def _is_close(standby: LocalCluster) -> bool | None:
+def _has_caught_up(standby: LocalCluster) -> bool | None:
     """Return True if the standby has nearly caught up, or else None, which makes `LocalCluster.wait` poll again."""
     status = standby.probe(standby.wait_leader())
     following = None if status is None else status.following

@@ -3,6 +3,9 @@
 `NodeReader` reads one node without the client library. `PaymentTally` compares each payment with its record, and
 recomputes the account totals. Those totals expose any payment that was doubled or never sent. `verify_ledger` does all
 this at the end of a drill. The dashboard's load and the demo use the same parts.
+
+The *payers* are a drill's background load (`Payers` in load.py). They number their transfers from 0, and remember the
+answer to each. Every check ends in a `DrillFinding`, which is one line of the drill's report and may pass or fail.
 """
 
 from collections import Counter
@@ -33,13 +36,19 @@ from raftpay.protocol import (
 )
 from raftpay_lab.drills.load import Payers
 
+# The claim of the main finding. report_page.py looks for this text to tell whether the ledger was verified.
 ALL_THERE: Final = "every acknowledged payment is in the ledger"
 # Each request looks up or lists this many transfers, which makes an answer of about 700 KiB.
 _ASKED_AT_A_TIME: Final = 2_000
+# How long to wait until all nodes can be compared at the same log index.
 _SAME_INDEX_WITHIN_S: Final = 60.0
+# A finding names at most this many offending items.
 _SHOWN_MAX: Final = 3
 _R: Final = CreateTransferResult
-_AGAIN: Final = bytes.maketrans(bytes([_R.CREATED, _R.EXCEEDS_CREDITS]), bytes([_R.EXISTS, _R.ID_ALREADY_FAILED]))
+# A table for `bytes.translate`, from the result code of a first attempt to the code that a retry of it gets.
+_TO_RETRY_RESULT: Final = bytes.maketrans(
+    bytes([_R.CREATED, _R.EXCEEDS_CREDITS]), bytes([_R.EXISTS, _R.ID_ALREADY_FAILED])
+)
 
 
 class DrillFinding(Struct, frozen=True):
@@ -71,17 +80,22 @@ class NodeReader:
 
     address: str
     certificate: Path | None = None
+    # The consistency of the reads. With "local", the node answers from its own state, however old that is.
     read: Read = "local"
 
     def accounts(self, ids: list[str]) -> list[AccountRecord]:
+        """Return the records of those of these accounts that exist."""
         return [
-            one for one in self.ask(Operations.lookup_accounts, LookupRequest(ids, read=self.read)) if one is not None
+            account
+            for account in self.ask(Operations.lookup_accounts, LookupRequest(ids, read=self.read))
+            if account is not None
         ]
 
     def transfers(self, ids: Iterable[str]) -> Iterator[TransferRecord | None]:
-        rest = iter(ids)
-        while asked := list(islice(rest, _ASKED_AT_A_TIME)):
-            yield from self.ask(Operations.lookup_transfers, LookupRequest(asked, read=self.read))
+        """Yield the record of each id in order, or None for an id that the ledger does not have."""
+        remaining_ids = iter(ids)
+        while chunk := list(islice(remaining_ids, _ASKED_AT_A_TIME)):
+            yield from self.ask(Operations.lookup_transfers, LookupRequest(chunk, read=self.read))
 
     def all_accounts(self) -> Iterator[AccountRecord]:
         query = AccountsQuery(limit=_ASKED_AT_A_TIME)
@@ -111,35 +125,45 @@ class PaymentTally:
     debits: Counter[str] = field(default_factory=Counter)
     credits: Counter[str] = field(default_factory=Counter)
 
-    def enter(self, line: SentPayment, found: TransferRecord | None) -> None:
-        """Check a sent payment against its ledger record `found`, and list it in `missing` or `altered` if need be."""
-        if found is None:
-            self.missing.append(line.id)
-        elif line != (found.id, found.debit_account, found.credit_account, found.amount, found.currency):
-            self.altered.append(line.id)
+    def compare_record(self, payment: SentPayment, record: TransferRecord | None) -> None:
+        """Compare a sent payment with its ledger record, if any, and list it in `missing` or `altered` if need be."""
+        if record is None:
+            self.missing.append(payment.id)
+        elif payment != (record.id, record.debit_account, record.credit_account, record.amount, record.currency):
+            self.altered.append(payment.id)
 
     def count(self, payment: SentPayment | TransferRecord) -> None:
+        """Add a payment to the expected totals of its two accounts."""
         self.debits[payment.debit_account] += payment.amount
         self.credits[payment.credit_account] += payment.amount
 
-    def hear(self, reader: NodeReader, payers: Payers, numbers: range) -> "PaymentTally":
-        """Look up and tally the payers' transfers with these numbers. An unacknowledged transfer may be absent."""
+    def check_transfers(self, reader: NodeReader, payers: Payers, numbers: range) -> "PaymentTally":
+        """Look up the payers' transfers with these numbers, compare them, and add them to the totals. Return `self`.
+
+        An absent transfer counts as missing only if it was acknowledged.
+        """
         records = reader.transfers(payers.transfer(number).id for number in numbers)
-        for number, found in zip(numbers, records, strict=True):
+        for number, record in zip(numbers, records, strict=True):
             sent = payers.transfer(number)
-            line = SentPayment(sent.id, sent.debit_account, sent.credit_account, sent.amount or 0, payers.currency)
-            if found is not None or payers.acknowledged_at(number) is not None:
-                self.enter(line, found)
-            if found is not None:
-                self.count(line)
+            payment = SentPayment(sent.id, sent.debit_account, sent.credit_account, sent.amount or 0, payers.currency)
+            if record is not None or payers.acknowledged_at(number) is not None:
+                self.compare_record(payment, record)
+            if record is not None:
+                self.count(payment)
         return self
 
     def unequal(self, ids: Iterable[str], accounts: Iterable[AccountRecord]) -> list[str]:
         """Return the accounts among `ids` that are missing, or whose totals differ from the recomputed totals."""
-        found = {
-            one.id: (one.debits_posted, one.credits_posted, one.debits_pending, one.credits_pending) for one in accounts
+        ledger_totals = {
+            account.id: (account.debits_posted, account.credits_posted, account.debits_pending, account.credits_pending)
+            for account in accounts
         }
-        return [name for name in ids if found.get(name) != (self.debits[name], self.credits[name], 0, 0)]
+        # The payments leave no hold open, so both pending totals must be 0.
+        return [
+            account_id
+            for account_id in ids
+            if ledger_totals.get(account_id) != (self.debits[account_id], self.credits[account_id], 0, 0)
+        ]
 
 
 def too_many(walked: Iterable[str], known: Container[str]) -> list[str]:
@@ -152,9 +176,9 @@ def wrong_results(numbers: bytes, expected: bytes) -> list[tuple[CreateTransferR
 
     There is no mismatch if all codes are those that a retry gets, such as EXISTS instead of CREATED.
     """
-    if numbers in (expected, expected.translate(_AGAIN)):
+    if numbers in (expected, expected.translate(_TO_RETRY_RESULT)):
         return []
-    return [(_R(found), _R(due)) for found, due in zip(numbers, expected, strict=True) if found != due]
+    return [(_R(actual), _R(wanted)) for actual, wanted in zip(numbers, expected, strict=True) if actual != wanted]
 
 
 def finding(claim: str, wrong: Sequence[str], said: str, fault: str = "") -> DrillFinding:
@@ -184,6 +208,7 @@ def same_ledger(claim: str, ledger_check: ClusterCheck, said: str) -> DrillFindi
 
 
 def abbreviate(names: Sequence[str]) -> str:
+    """Join the first few names, as in "a, b, c and 4 more"."""
     more = f" and {len(names) - _SHOWN_MAX:,} more" if len(names) > _SHOWN_MAX else ""
     return ", ".join(names[:_SHOWN_MAX]) + more
 
@@ -204,7 +229,7 @@ class LedgerVerdict:
 
     def summary(self, claim: str, said: str) -> DrillFinding:
         """Combine all findings into a single one, which passes only if each of them does."""
-        return finding(claim, [f"{one.claim}: {one.found}" for one in self.findings if not one.is_good], said)
+        return finding(claim, [f"{check.claim}: {check.found}" for check in self.findings if not check.is_good], said)
 
 
 def verify_ledger(
@@ -216,19 +241,21 @@ def verify_ledger(
     are allowed to be missing. Raises NotCommitted if a node does not answer.
     """
 
-    def hear(address: str) -> tuple[PaymentTally, list[str]]:
+    def tally_node(address: str) -> tuple[PaymentTally, list[str]]:
+        """Return this node's tally, and the ids of its accounts whose totals are wrong."""
         reader = NodeReader(address, certificate)
-        tally = PaymentTally().hear(reader, payers, range(payers.sent))
+        tally = PaymentTally().check_transfers(reader, payers, range(payers.sent))
         return tally, tally.unequal(payers.accounts, reader.accounts(payers.accounts))
 
     # Do this first: it waits until all nodes are at the same log entry, and so have every acknowledged payment.
     ledger_check = check_ledgers(nodes, deadline_s=_SAME_INDEX_WITHIN_S, certificate=certificate)
-    seen = ask_all(nodes, hear)
-    missing = sorted({int(name.rpartition(":")[2]) for tally, _ in seen.values() for name in tally.missing})
+    tallies = ask_all(nodes, tally_node)
+    # A transfer's id ends in ":NUMBER".
+    missing = sorted({int(name.rpartition(":")[2]) for tally, _ in tallies.values() for name in tally.missing})
     lost = [number for number in missing if until_ns is None or (payers.acknowledged_at(number) or 0) <= until_ns]
     claim = ALL_THERE + ("" if until_ns is None else " up to its recovery point")
-    altered = [f"{node}: {name}" for node, (tally, _) in seen.items() for name in tally.altered]
-    unequal = [f"{node}: {name}" for node, (_, accounts) in seen.items() for name in accounts]
+    altered = [f"{node}: {name}" for node, (tally, _) in tallies.items() for name in tally.altered]
+    unequal = [f"{node}: {name}" for node, (_, accounts) in tallies.items() for name in accounts]
     present = sum(1 for _ in payers.acknowledged()) - len(missing)
     unbalanced = [f"{node.name}: {line.currency}" for node in ledger_check.nodes for line in node.unbalanced]
     sums = f"the sums of {len(payers.accounts)} accounts are those of the payments"

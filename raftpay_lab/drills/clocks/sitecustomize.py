@@ -14,6 +14,7 @@ _real_ns = time.time_ns
 
 
 def _offset_file() -> Path | None:
+    """Return the file with this node's offset, or None if the process is not a node of the drill."""
     folder = os.environ.get("RAFTPAY_DRILL_CLOCKS")
     if folder is None or "--name" not in sys.argv[:-1]:
         return None
@@ -21,6 +22,7 @@ def _offset_file() -> Path | None:
 
 
 def _shifted_ns() -> int:
+    """Return the real time plus the offset. A missing or empty file means an offset of 0."""
     try:
         return _real_ns() + int((_offset_file() or Path(os.devnull)).read_text() or 0)
     except FileNotFoundError:

@@ -6,6 +6,9 @@
   standby accepts writes at once, so the shop goes on using holds whose latest changes were lost. This drill needs a
   lease, so it runs alone: the other disasters rely on a primary that keeps paying without its backup.
 - `raftpay drill harmless` causes everyday events, which must not trigger the spare or the standby.
+
+A *site* is a zone with its own cluster, gateway and relay (sites.py). The *shop* is the application that pays over HTTP
+(shop.py). A `Rehearsal` runs the steps of one disaster with one shop, and collects the findings (rehearsal.py).
 """
 
 import json
@@ -35,6 +38,7 @@ from raftpay_lab.drills.verification import DrillFinding, finding
 
 # Once the standby has waited out `silence_s` and `lease_s`, payments must resume within this further time.
 RESUMED_S_MAX: Final = 15.0
+# Each `…_STEP` is the number of payments that the shop makes between two steps of a drill.
 _UNATTENDED_STEP: Final = 22
 # Before a site is destroyed, it keeps paying without its backup for at most this fraction of its lease time.
 _UNBACKED_SHARE: Final = 0.3
@@ -43,38 +47,43 @@ Say = Callable[[str], None]
 
 
 def drill_unattended(times: AutomationTimes, seed: int, folder: Path, drill_log: DrillLog, say: Say) -> None:
+    """Destroy two voters, and then, if all checks have passed so far, the whole primary site."""
     rng = random.Random(seed)
     with running_system(folder, drill_log, times) as system:
         say("1. Two of three voters are destroyed, one after the other")
-        with system.rehearsal("1. voters", rng, _UNATTENDED_STEP) as now:
-            _destroy_voters(now, times)
-        if all(one.is_good for one in now.findings):
+        with system.rehearsal("1. voters", rng, _UNATTENDED_STEP) as rehearsal:
+            _destroy_voters(rehearsal, times)
+        if all(check.is_good for check in rehearsal.findings):
             say("2. The whole zone is lost")
             _lose_site(system, times, rng, say)
 
 
-def _destroy_voters(now: Rehearsal, times: AutomationTimes) -> None:
-    live = now.sites.live
-    now.pay()
+def _destroy_voters(rehearsal: Rehearsal, times: AutomationTimes) -> None:
+    """Destroy one voter, wait until the spare has replaced it, and destroy another. Payments must go on throughout."""
+    live = rehearsal.sites.live
+    rehearsal.pay()
     for is_first in (True, False):
         leader = live.leader()
         voters = [leader.name, *(peer.name for peer in leader.peers if peer.is_voter)]
         victim = next(name for name in voters if name != SPARE)
-        with now.strike("voter", victim):
+        with rehearsal.strike("voter", victim):
             began_at = time.monotonic()
             live.cluster.kill(victim)
             shutil.rmtree(live.cluster.config.node(victim).data)
             if is_first:
-                due = {*voters, SPARE} - {victim}
-                if not wait_until(lambda: live.voters() == due, timeout_s=times.replace_after_s + SITE_TIMEOUT_S):  # noqa: B023  used at once
+                expected_voters = {*voters, SPARE} - {victim}
+                if not wait_until(
+                    lambda: live.voters() == expected_voters,  # noqa: B023  used at once
+                    timeout_s=times.replace_after_s + SITE_TIMEOUT_S,
+                ):
                     raise LocalClusterError(f"the spare has not replaced {victim}")
                 after_s = time.monotonic() - began_at
                 claim = f"the spare replaces a voter, not before {times.replace_after_s:g} s"
-                now.findings.append(
+                rehearsal.findings.append(
                     DrillFinding(claim, after_s >= times.replace_after_s, f"{victim}, after {after_s:.1f} s")
                 )
-            now.pay()
-    now.verify()
+            rehearsal.pay()
+    rehearsal.verify()
 
 
 def _lose_site(system: PaymentSystem, times: AutomationTimes, rng: random.Random, say: Say) -> None:
@@ -96,15 +105,15 @@ def _lose_site(system: PaymentSystem, times: AutomationTimes, rng: random.Random
         old.lose()
         sites.swap()
         with system.rehearsal("2. site", rng, _UNATTENDED_STEP) as after:
-            _time_return(after, times)
+            _time_failover(after, times)
             after.shop.finish()
             system.told += after.told()
             before.shop.surprises += after.shop.surprises
         say("3. An operator reconciles, and makes the old primary the standby")
         lost = before.count_loss()
-        found = f"{len(lost):,} transfers, from the last {drill_log.lost_age_s:.1f} s"
+        detail = f"{len(lost):,} transfers, from the last {drill_log.lost_age_s:.1f} s"
         before.findings.append(
-            DrillFinding("only payments of one lease were lost", drill_log.lost_age_s <= times.lease_s, found)
+            DrillFinding("only payments of one lease were lost", drill_log.lost_age_s <= times.lease_s, detail)
         )
         before.bring_back(lost, old.disks())
         sites.rejoin()
@@ -113,92 +122,101 @@ def _lose_site(system: PaymentSystem, times: AutomationTimes, rng: random.Random
         before.findings.append(DrillFinding("the new standby is not armed", arming is None, f"it follows {new.name}"))
 
 
-def _time_return(now: Rehearsal, times: AutomationTimes) -> None:
-    drill_log = now.system.drill_log
-    sites = now.sites
+def _time_failover(rehearsal: Rehearsal, times: AutomationTimes) -> None:
+    """Wait until payments and webhooks resume at the standby, and check that they did so in time and unaided."""
+    drill_log = rehearsal.system.drill_log
+    sites = rehearsal.sites
     limit_s = times.silence_s + times.lease_s + RESUMED_S_MAX
     assert drill_log.struck_at is not None
-    if not wait_until(now.last_paid, pause_s=0.05, timeout_s=limit_s + SITE_TIMEOUT_S):
+    if not wait_until(rehearsal.last_paid_id, pause_s=0.05, timeout_s=limit_s + SITE_TIMEOUT_S):
         raise LocalClusterError(f"payments have not resumed at {sites.live.name}: {sites.live.leader().following}")
     drill_log.moments["first_payment"] = paid_at = time.monotonic()
-    if not now.system.receiver.wait_for(now.last_paid(), SITE_TIMEOUT_S):
+    if not rehearsal.system.receiver.wait_for(rehearsal.last_paid_id(), SITE_TIMEOUT_S):
         raise LocalClusterError(f"no webhook told of a payment within {SITE_TIMEOUT_S:g} s")
     for what, at in (("payments over HTTP", paid_at), ("webhooks", time.monotonic())):
         after_s = TimeSpan(drill_log.struck_at, at).length_s
-        now.findings.append(
+        rehearsal.findings.append(
             DrillFinding(f"{what} resume within {limit_s:g} s", after_s <= limit_s, f"after {after_s:.1f} s")
         )
-    now.findings.append(finding("nobody typed a command", sites.live.commands + sites.other.commands, "since arming"))
+    rehearsal.findings.append(
+        finding("nobody typed a command", sites.live.commands + sites.other.commands, "since arming")
+    )
     logged = [step.evidence for step in sites.live.leader().automatic if step.step == "take_over"]
-    now.findings.append(DrillFinding("the promotion is logged, with its evidence", len(logged) == 1, "; ".join(logged)))
+    rehearsal.findings.append(
+        DrillFinding("the promotion is logged, with its evidence", len(logged) == 1, "; ".join(logged))
+    )
 
 
 _CUTOFF_STEP: Final = 22
+# The rate of the payers that call the old primary's nodes directly, without a gateway.
 _DIRECT_PER_S: Final = 10
 
 
 def drill_cutoff(
     times: AutomationTimes, seed: int, folder: Path, drill_log: DrillLog, say: Callable[[str], None]
 ) -> None:
+    """Cut the primary off while holds are open, let the standby take over, and reconcile what was lost."""
     holds = interrupted_holds()
     with (
         running_system(folder, drill_log, times) as system,
-        system.rehearsal(f"1. {CUTOFF}", random.Random(seed), _CUTOFF_STEP) as now,
+        system.rehearsal(f"1. {CUTOFF}", random.Random(seed), _CUTOFF_STEP) as rehearsal,
     ):
         say(f"1. {CUTOFF}: {DISASTERS[CUTOFF]}")
-        now.pay()
-        now.shop.finish()
-        now.shop.send(holds.before)
-        with now.strike(CUTOFF, now.sites.live.name):
-            direct = _fail_over(now, holds, times)
-            _reconcile(now, holds, direct)
-            now.verify()
+        rehearsal.pay()
+        rehearsal.shop.finish()
+        rehearsal.shop.send(holds.before)
+        with rehearsal.strike(CUTOFF, rehearsal.sites.live.name):
+            direct_payers = _fail_over(rehearsal, holds, times)
+            _reconcile(rehearsal, holds, direct_payers)
+            rehearsal.verify()
 
 
-def _fail_over(now: Rehearsal, holds: InterruptedHolds, times: AutomationTimes) -> Payers:
+def _fail_over(rehearsal: Rehearsal, holds: InterruptedHolds, times: AutomationTimes) -> Payers:
     """Cut the primary off, and continue at the standby. Return the payers that kept trying to pay at the primary."""
-    old = now.sites.live
-    new = now.sites.other
+    old = rehearsal.sites.live
+    new = rehearsal.sites.other
     certificate = old.cluster.config.certificate
     with Payers(
         old.addresses, currency="XTS", per_s=_DIRECT_PER_S, tasks=1, batch=1, certificate=certificate
-    ) as direct:
-        direct.wait_for_more(1)
+    ) as direct_payers:
+        direct_payers.wait_for_more(1)
         old.unmount()
         cut_at = time.monotonic()
-        now.shop.send(holds.lost)
+        rehearsal.shop.send(holds.lost)
         if not wait_until(
             lambda: new.leader().epoch.is_open, timeout_s=times.silence_s + times.lease_s + SITE_TIMEOUT_S
         ):
             raise LocalClusterError(f"{new.name} has not promoted itself: {new.leader().following}")
         opened_at = time.monotonic()
-        now.sites.swap()
-        now.count_loss()
-        now.shop.send(holds.after)
-        now.findings.append(finding("nobody typed a command", old.commands + new.commands, "since arming"))
-        now.check_new_token()
-        direct.check()
-    now.findings += [
+        rehearsal.sites.swap()
+        rehearsal.count_loss()
+        rehearsal.shop.send(holds.after)
+        rehearsal.findings.append(finding("nobody typed a command", old.commands + new.commands, "since arming"))
+        rehearsal.check_new_token()
+        direct_payers.check()
+    rehearsal.findings += [
         finding("the old primary kept running", old.cluster.died(), "all its nodes"),
-        no_split_brain([ack.at_s for ack in direct.acks], cut_at=cut_at, opened_at=opened_at),
+        no_split_brain([ack.at_s for ack in direct_payers.acks], cut_at=cut_at, opened_at=opened_at),
     ]
-    return direct
+    return direct_payers
 
 
-def _reconcile(now: Rehearsal, holds: InterruptedHolds, direct: Payers) -> None:
+def _reconcile(rehearsal: Rehearsal, holds: InterruptedHolds, direct_payers: Payers) -> None:
     """Make the old site the standby, which sets its old data aside. Then recover the lost payments from that data."""
-    live = now.sites.live
-    now.sites.rejoin()
-    options = [*(f"--old={disk}" for disk in now.sites.other.disks()), "--apply", "--yes", "--json"]
-    done = live.run("reconcile", *options, codes=(0, 1))
-    now.findings += listed_outcomes(holds.outcomes, json.loads(done.stdout), done.returncode)
-    now.shop.send(holds.refunds)
-    skips = [f"--skip={one['id']}" for one in json.loads(done.stdout)["left"]]
+    live = rehearsal.sites.live
+    rehearsal.sites.rejoin()
+    options = [*(f"--old={disk}" for disk in rehearsal.sites.other.disks()), "--apply", "--yes", "--json"]
+    # The first run must exit with 1, because it leaves two changes to holds for the operator to decide. The shop
+    # refunds what was captured too much, and the second run skips those changes.
+    first_run = live.run("reconcile", *options, codes=(0, 1))
+    rehearsal.findings += listed_outcomes(holds.outcomes, json.loads(first_run.stdout), first_run.returncode)
+    rehearsal.shop.send(holds.refunds)
+    skips = [f"--skip={request['id']}" for request in json.loads(first_run.stdout)["left"]]
     live.run("reconcile", *options, *skips, *(["--remember"] if skips else []))
-    now.shop.forget({id_ for id_, outcome in holds.outcomes.items() if outcome != "brought_back"})
-    ids = [direct.transfer(number).id for number in direct.acknowledged()]
-    missing = [id_ for id_, found in zip(ids, live.node_reader().transfers(ids), strict=True) if found is None]
-    now.findings.append(
+    rehearsal.shop.forget({id_ for id_, outcome in holds.outcomes.items() if outcome != "brought_back"})
+    ids = [direct_payers.transfer(number).id for number in direct_payers.acknowledged()]
+    missing = [id_ for id_, record in zip(ids, live.node_reader().transfers(ids), strict=True) if record is None]
+    rehearsal.findings.append(
         finding("what was paid at the old primary is back", missing, f"{len(ids):,} transfers", "missing")
     )
 
@@ -217,28 +235,30 @@ def drill_harmless(
     """Cause harmless events for `minutes`, and fail as soon as one of them triggers an automatic recovery."""
     rng = random.Random(seed)
     wrong = list[str]()
-    with running_system(folder, drill_log, times) as system, system.rehearsal("", rng, _HARMLESS_STEP) as now:
-        now.pay()
-        events = _Events(now, times, rng)
+    with running_system(folder, drill_log, times) as system, system.rehearsal("", rng, _HARMLESS_STEP) as rehearsal:
+        rehearsal.pay()
+        events = _Events(rehearsal, times, rng)
         began_at = time.monotonic()
-        for kind in _shuffled(rng):
+        for kind in _endless_event_kinds(rng):
             if wrong or (passed_s := time.monotonic() - began_at) > 60 * minutes:
                 break
             say(f"{passed_s:.0f} s: {EVENTS[kind]}")
-            with now.strike(kind, now.sites.live.name):
+            with rehearsal.strike(kind, rehearsal.sites.live.name):
                 getattr(events, kind)()
-                if not (wrong := automatic_steps(now.sites)):
-                    now.pay()
-        wrong = wrong or automatic_steps(now.sites)
-        counts = ", ".join(f"{count} {kind}" for kind, count in Counter(one.kind for one in drill_log.strikes).items())
-        now.findings.append(finding("no voter was replaced, and no standby promoted", wrong, counts))
+                if not (wrong := automatic_steps(rehearsal.sites)):
+                    rehearsal.pay()
+        wrong = wrong or automatic_steps(rehearsal.sites)
+        counts = ", ".join(
+            f"{count} {kind}" for kind, count in Counter(strike.kind for strike in drill_log.strikes).items()
+        )
+        rehearsal.findings.append(finding("no voter was replaced, and no standby promoted", wrong, counts))
         if not wrong:
-            is_ready = wait_until(now.sites.is_armed)
-            now.findings.append(DrillFinding("spare and standby are still ready to act", is_ready, str(times)))
-            now.verify()
+            is_ready = wait_until(rehearsal.sites.is_armed)
+            rehearsal.findings.append(DrillFinding("spare and standby are still ready to act", is_ready, str(times)))
+            rehearsal.verify()
 
 
-def _shuffled(rng: random.Random) -> Iterator[str]:
+def _endless_event_kinds(rng: random.Random) -> Iterator[str]:
     while True:
         yield from rng.sample(list(EVENTS), k=len(EVENTS))
 
@@ -247,15 +267,17 @@ def automatic_steps(sites: DrillSites) -> list[str]:
     """Return a description of each automatic recovery step that has been taken or started so far."""
     _, arming = ArmingRecord(open_store(sites.other.target), CLUSTER_ID).read()
     logged = [f"{step.step}: {step.evidence}" for step in sites.live.leader().automatic]
+    # Multiplying a list by a bool includes it only if the bool is true. The decision is "" until the standby has
+    # decided to take over.
     return [*logged, *[f"{SPARE} votes"] * (SPARE in sites.live.voters()), *filter(None, [arming.decision])]
 
 
 class _Events:
     """Causes the harmless events. Each key of EVENTS names one method of this class."""
 
-    def __init__(self, now: Rehearsal, times: AutomationTimes, rng: random.Random) -> None:
-        self._live = now.sites.live
-        self._other = now.sites.other
+    def __init__(self, rehearsal: Rehearsal, times: AutomationTimes, rng: random.Random) -> None:
+        self._live = rehearsal.sites.live
+        self._other = rehearsal.sites.other
         self._times = times
         self._rng = rng
 

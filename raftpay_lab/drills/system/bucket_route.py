@@ -24,8 +24,10 @@ class BucketRoute:
             )
         self.server = endpoint.netloc if endpoint.port else f"{endpoint.netloc}:80"
         self.is_cut = False
+        # Both sides of every open connection, so that `close` can abort them.
         self.ends: set[_End] = set()
         address = f"{LOOPBACK}:{free_ports(1)[0]}"
+        # The environment variables that make a process reach the S3 server through this proxy.
         self.environment = {"AWS_ENDPOINT_URL": f"http://{address}"}
         self._loop = asyncio.new_event_loop()
         self._listener = self._loop.run_until_complete(listen(partial(_End, self), address, key="client"))
@@ -51,7 +53,7 @@ class _End(asyncio.Protocol):
         self._route = route
         self._other = other
         # The bytes that the client sent before the connection to the server was open.
-        self._early = b""
+        self._unsent = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -65,13 +67,13 @@ class _End(asyncio.Protocol):
         except OSError:
             self.transport.close()
         else:
-            self._other.transport.write(self._early)
+            self._other.transport.write(self._unsent)
 
     def data_received(self, data: bytes) -> None:
         if self._route.is_cut:
             return
         if self._other is None:
-            self._early += data
+            self._unsent += data
         else:
             self._other.transport.write(data)
 

@@ -1,6 +1,10 @@
 """The disaster scenarios of `raftpay drill system`, each with the recovery that docs/runbook.md prescribes.
 
 Each scenario starts and ends with a primary site and a standby that follows it, so they can run in any order.
+
+A *site* is a zone with its own cluster, gateway and relay. `sites.live` is the primary and `sites.other` the standby,
+and `site.run` types a `raftpay` command there, as an operator would. Each scenario gets a `Rehearsal` (rehearsal.py),
+through which it lets the drill's application, the *shop*, pay, and which collects the findings.
 """
 
 import json
@@ -32,162 +36,172 @@ def drill_system(
     with running_system(folder, drill_log) as system:
         for number, kind in enumerate(kinds, start=1):
             say(f"{number}. {kind}: {DISASTERS[kind]}")
-            with system.rehearsal(f"{number}. {kind}", rng, rng.randint(*_STEP)) as now:
-                now.pay()
-                now.export()
-                with now.strike(kind, now.sites.live.name):
-                    _SCENARIOS[kind](now, rng)
-                    now.check_calm()
-            if not all(one.is_good for one in now.findings):
+            with system.rehearsal(f"{number}. {kind}", rng, rng.randint(*_STEP)) as rehearsal:
+                rehearsal.pay()
+                rehearsal.export()
+                with rehearsal.strike(kind, rehearsal.sites.live.name):
+                    _SCENARIOS[kind](rehearsal, rng)
+                    rehearsal.check_calm()
+            if not all(check.is_good for check in rehearsal.findings):
                 break
 
 
-def _switch_and_back(now: Rehearsal, _: random.Random) -> None:
-    sites = now.sites
-    typed = sites.live.commands = sites.other.commands = []
-    for is_back in (False, True):
+def _switch_and_back(rehearsal: Rehearsal, _: random.Random) -> None:
+    """Switch over to the standby as planned, and then back to the first site."""
+    sites = rehearsal.sites
+    # Both sites record their commands in one list, so that they are counted together.
+    commands = sites.live.commands = sites.other.commands = []
+    for is_switching_back in (False, True):
         sites.other.run("standby switch", "--yes")
         sites.swap()
-        now.check_new_token()
-        now.notice(sites.other, "ledger_closed")
-        now.pay()
-        if is_back:
-            now.verify()
+        rehearsal.check_new_token()
+        rehearsal.notice(sites.other, "ledger_closed")
+        rehearsal.pay()
+        if is_switching_back:
+            rehearsal.verify()
         sites.rejoin()
-    now.findings.append(few_commands(typed))
+    rehearsal.findings.append(few_commands(commands))
 
 
-def _lose_site(now: Rehearsal, rng: random.Random) -> None:
-    _promote(now, rng)
-    now.verify()
-    now.findings.append(few_commands(now.sites.live.commands))
-    now.sites.rejoin()
+def _lose_site(rehearsal: Rehearsal, rng: random.Random) -> None:
+    """Lose the primary site, promote the standby, and make the lost site the new standby."""
+    _lose_primary_and_promote(rehearsal, rng)
+    rehearsal.verify()
+    rehearsal.findings.append(few_commands(rehearsal.sites.live.commands))
+    rehearsal.sites.rejoin()
 
 
-def _old_site_returns(now: Rehearsal, rng: random.Random) -> None:
-    _promote(now, rng)
-    old = now.sites.other
+def _old_site_returns(rehearsal: Rehearsal, rng: random.Random) -> None:
+    """Promote the standby, and then bring the lost primary back. No payment may go astray while both run."""
+    _lose_primary_and_promote(rehearsal, rng)
+    old = rehearsal.sites.other
     # Restart the old site while it still cannot reach the backup target, so it does not know that it was replaced.
     old.start_nodes()
-    now.sites.start_programs(old)
-    now.check_new_token()
-    now.pay()
+    rehearsal.sites.start_programs(old)
+    rehearsal.check_new_token()
+    rehearsal.pay()
     old.mount()
-    now.notice(old, "ledger_closed")
-    now.pay()
-    now.verify()
-    now.sites.rejoin()
+    rehearsal.notice(old, "ledger_closed")
+    rehearsal.pay()
+    rehearsal.verify()
+    rehearsal.sites.rejoin()
 
 
-def _promote(now: Rehearsal, rng: random.Random) -> None:
-    old = now.sites.live
-    new = now.sites.other
+def _lose_primary_and_promote(rehearsal: Rehearsal, rng: random.Random) -> None:
+    """Kill the primary site with payments that are in no backup, promote the standby, and reconcile the loss."""
+    old = rehearsal.sites.live
+    new = rehearsal.sites.other
     old.unmount()
-    _pay_in_vain(now, rng)
+    _make_payments_to_lose(rehearsal, rng)
     old.lose()
-    now.notice(old, "no_quorum")
-    now.sites.swap()
+    rehearsal.notice(old, "no_quorum")
+    rehearsal.sites.swap()
     new.commands.clear()
     new.run("standby promote", "--accept-loss")
-    now.reconcile(old.disks())
-    now.pay()
+    rehearsal.reconcile(old.disks())
+    rehearsal.pay()
 
 
-def _undo_mistake(now: Rehearsal, rng: random.Random) -> None:
-    live = now.sites.live
+def _undo_mistake(rehearsal: Rehearsal, rng: random.Random) -> None:
+    """Make a wrong payment, restore the ledger to just before it, and bring back all later payments except that one."""
+    live = rehearsal.sites.live
     mistake = f"mistake-{rng.getrandbits(32):08x}"
     live.run("transfer", FLOAT, SUPPLIER, "1000000.00", "--id", mistake)
-    _pay_in_vain(now, rng)
+    _make_payments_to_lose(rehearsal, rng)
     live.wait_backed_up()
     live.cluster.stop()
     disks = live.move_disks_aside()
     file = live.cluster.config_path
+    # A cluster that was once a standby still has that section in its file, and would be restored as a standby.
     file.write_text(re.sub(r"\[standby\][^\[]*", "", file.read_text()))
     live.restore("--before", mistake)
-    _open(now)
-    omitted = now.reconcile(disks, "--mistake", mistake, "--unaffected", FLOAT, "--unaffected", SUPPLIER)
-    now.findings.append(left_out(mistake, omitted))
-    _replace_orphan(now)
+    _open_ledger(rehearsal)
+    omitted = rehearsal.reconcile(disks, "--mistake", mistake, "--unaffected", FLOAT, "--unaffected", SUPPLIER)
+    rehearsal.findings.append(left_out(mistake, omitted))
+    _verify_and_reattach_standby(rehearsal)
 
 
-def _lose_quorum(now: Rehearsal, rng: random.Random) -> None:
+def _lose_quorum(rehearsal: Rehearsal, rng: random.Random) -> None:
     """Lose two of three disks in the worst case: the backup has stalled, and the surviving disk was behind."""
-    live = now.sites.live
+    live = rehearsal.sites.live
     live.unmount()
-    now.pay()
+    rehearsal.pay()
     survivor = rng.choice(sorted(set(live.cluster.names) - {live.leader().name}))
     live.wait_applied(survivor)
     live.cluster.kill(survivor)
-    _pay_in_vain(now, rng)
+    _make_payments_to_lose(rehearsal, rng)
     live.cluster.kill_all()
     for name in set(live.cluster.names) - {survivor}:
         shutil.rmtree(live.cluster.config.node(name).data)
-    now.notice(live, "no_quorum")
+    rehearsal.notice(live, "no_quorum")
     live.mount()
     (disk,) = live.move_disks_aside()
     plan = disk.with_name("recovery-plan.json")
     live.run("recover plan", disk, "--identity", IDENTITY_NAME, "--out", plan)
     live.run("recover apply", plan, "--identity", IDENTITY_NAME)
     live.start_nodes()
-    _open(now)
-    now.send_again(json.loads(plan.read_bytes())["complete_until"])
-    _replace_orphan(now)
+    _open_ledger(rehearsal)
+    rehearsal.send_again(json.loads(plan.read_bytes())["complete_until"])
+    _verify_and_reattach_standby(rehearsal)
 
 
-def _pay_in_vain(now: Rehearsal, rng: random.Random) -> None:
+def _make_payments_to_lose(rehearsal: Rehearsal, rng: random.Random) -> None:
     """Make payments that the disaster will lose. The webhook receiver, and sometimes the export, sees some first."""
-    now.pay()
+    rehearsal.pay()
     if rng.random() < 0.5:
-        now.export()
-    now.shop.rush(rng.randint(*_STEP))
+        rehearsal.export()
+    rehearsal.shop.rush(rng.randint(*_STEP))
 
 
-def _open(now: Rehearsal) -> None:
-    now.notice(now.sites.live, "ledger_unopened")
-    now.sites.live.run("open", "--yes")
+def _open_ledger(rehearsal: Rehearsal) -> None:
+    rehearsal.notice(rehearsal.sites.live, "ledger_unopened")
+    rehearsal.sites.live.run("open", "--yes")
 
 
-def _replace_orphan(now: Rehearsal) -> None:
+def _verify_and_reattach_standby(rehearsal: Rehearsal) -> None:
     """Verify the recovered cluster. Then make the standby follow it instead of the cluster that was lost."""
-    now.pay()
-    now.verify()
-    now.notice(now.sites.other, "standby_orphaned")
-    now.sites.rejoin()
+    rehearsal.pay()
+    rehearsal.verify()
+    rehearsal.notice(rehearsal.sites.other, "standby_orphaned")
+    rehearsal.sites.rejoin()
 
 
-def _test_copy(now: Rehearsal, _: random.Random) -> None:
-    sites = now.sites
-    lab = now.sites.lab
+def _test_copy(rehearsal: Rehearsal, _: random.Random) -> None:
+    """Restore a test copy at the third site, and check that production's relay and export refuse to work with it."""
+    sites = rehearsal.sites
+    lab = rehearsal.sites.lab
     sites.clone(lab, "--copy")
     lab.run("open", "--yes")
-    now.notice(lab, "test_copy")
+    rehearsal.notice(lab, "test_copy")
     lab.run("transfer", FLOAT, SUPPLIER, "1000000.00", "--id", "only-a-test")
     tried = [
         lab.run("relay", *sites.relay_options(lab), codes=(0, 1, 2)),
-        lab.run("export", "--refuse-copy", "--to", now.system.export_target, codes=(0, 1, 2)),
+        lab.run("export", "--refuse-copy", "--to", rehearsal.system.export_target, codes=(0, 1, 2)),
     ]
-    now.findings.append(copy_refused(tried))
-    now.pay()
-    now.verify()
+    rehearsal.findings.append(copy_refused(tried))
+    rehearsal.pay()
+    rehearsal.verify()
     lab.lose()
 
 
-def _lose_relay_hosts(now: Rehearsal, _: random.Random) -> None:
-    sites = now.sites
+def _lose_relay_hosts(rehearsal: Rehearsal, _: random.Random) -> None:
+    """Destroy the sending relay with its files, then the other relay, and start both anew. No webhook may be lost."""
+    sites = rehearsal.sites
     sites.wait_sending()
     for site in sorted((sites.live, sites.other), key=lambda site: not site.is_sending()):
         site.kill("relay")
         lost_at = time.monotonic()
         shutil.rmtree(sites.relay_host(site))
-        now.shop.rush(_STEP[0])
+        rehearsal.shop.rush(_STEP[0])
+        # After the first loss, one relay is left, and must take over.
         if "relay" in (*sites.live.programs, *sites.other.programs):
-            now.system.receiver.wait_for(now.last_paid(), SITE_TIMEOUT_S)
-            now.findings.append(taken_over(time.monotonic() - lost_at))
-    now.shop.finish()
-    now.notice(sites.live, "relay_absent")
+            rehearsal.system.receiver.wait_for(rehearsal.last_paid_id(), SITE_TIMEOUT_S)
+            rehearsal.findings.append(taken_over(time.monotonic() - lost_at))
+    rehearsal.shop.finish()
+    rehearsal.notice(sites.live, "relay_absent")
     for site in (sites.live, sites.other):
         sites.start_programs(site)
-    now.verify()
+    rehearsal.verify()
 
 
 _SCENARIOS: Final[dict[str, Callable[[Rehearsal, random.Random], None]]] = {

@@ -1,4 +1,9 @@
-"""The system drill's webhook receiver, which tracks transfers by following docs/develop/events.md#the-rule."""
+"""The webhook receiver of the system and zone drills, which records transfers for a comparison with the ledger.
+
+It follows the rule of docs/develop/events.md. Each event has a `cursor`, its permanent id, and a `sequence`, its place
+in the order. An event whose cursor is known is skipped. The event "ledger.rewound" says that a recovery has lost the
+end of the ledger, so all events with a higher sequence than its own are forgotten.
+"""
 
 import base64
 import hmac
@@ -35,9 +40,12 @@ class WebhookReceiver:
     def wait_for(self, transfer_id: str, timeout_s: float) -> bool:
         """Wait until a webhook has reported this transfer. Return False on timeout."""
         with self._changed:
-            return self._changed.wait_for(lambda: any(one.id == transfer_id for one in self.bookings), timeout_s)
+            return self._changed.wait_for(
+                lambda: any(booking.id == transfer_id for booking in self.bookings), timeout_s
+            )
 
     def handle(self, event: Mapping[str, Any]) -> None:  # Any: an event is arbitrary JSON
+        """Record one event, unless it was handled before."""
         with self._changed:
             if event["cursor"] in self._handled:
                 self.repeat_count += 1
@@ -52,13 +60,15 @@ class WebhookReceiver:
             self._changed.notify_all()
 
     def _booking(self, kind: str, transfer: Mapping[str, str] | None) -> BookedTransfer | None:
+        """Return how an event changes the posted and pending balances, or None if it has no transfer in CURRENCY."""
         if transfer is None or transfer["currency"] != CURRENCY:
             return None
         amount = int(transfer["amount"])
         moved = 0 if kind in ("hold.placed", "hold.voided") else amount
         held = amount if kind == "hold.placed" else 0
         if kind in ("hold.posted", "hold.voided"):
-            held = -sum(one.held for one in self.bookings if one.id == transfer["target_id"])
+            # A post or a void releases all that its hold had reserved.
+            held = -sum(booking.held for booking in self.bookings if booking.id == transfer["target_id"])
         return BookedTransfer(transfer["id"], transfer["debit_account"], transfer["credit_account"], moved, held)
 
     def take(self, headers: Mapping[str, str], body: bytes) -> int:

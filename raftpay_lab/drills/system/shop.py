@@ -1,6 +1,11 @@
 """The system drill's application: a shop that pays over plain HTTP with a limited token.
 
-The shop acts on each reply as follows. PDNG and RJCT are the ISO 20022 statuses for pending and rejected.
+An *order* is a fixed series of requests for one new customer and seller (see `order`). `Shop` sends order after order,
+and records the answers, which checks.py later compares with the ledger.
+
+The shop acts on each reply as follows. `same_id` and `new_id` are an error's advice on how to retry, and `restored` is
+the error of a gateway that takes no writes after a loss. PDNG and RJCT are the ISO 20022 statuses for pending and
+rejected.
 
     no reply, `same_id`, PDNG    send the same request again, to any gateway
     `new_id`, RJCT               continue the order under new ids
@@ -34,6 +39,7 @@ from raftpay_lab import sample
 from raftpay_lab.drills.load import SILENCE_MAX_S, BackgroundLoad, CallSchedule, LoadTarget
 from raftpay_lab.drills.verification import SentPayment
 
+# The status that `fetch` returns if it got no HTTP reply.
 NO_REPLY: Final = 0
 _TIMEOUT_S: Final = 30.0
 
@@ -61,7 +67,8 @@ FLOAT: Final = "shop:float"
 FEES: Final = "shop:fees"
 SUPPLIER: Final = "supplier"
 ISO_PATH: Final = "/v1/iso20022"
-_DAY: Final = "2024-02-29"
+# The value date of each order's top-up.
+_VALUE_DATE: Final = "2024-02-29"
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,30 +101,40 @@ def order(name: str, price: int) -> Iterator[ShopRequest]:
 
     for account in (wallet, seller):
         yield _put("accounts", account, {"currency": CURRENCY, "overdraft_limit": "0"})
+    # The wallet is still empty, so these two payments must be refused.
     yield replace(_transfer(line("fee", wallet, FEES)), lines=(), is_refused=True)
-    yield replace(_message(line("early", wallet, SUPPLIER)), lines=(), is_refused=True)
+    yield replace(_iso_payment(line("early", wallet, SUPPLIER)), lines=(), is_refused=True)
     top_up = line("top-up", FLOAT, wallet, 6 * price)
-    yield replace(_put("transfers", top_up.id, {**_leg(top_up), "value_date": _DAY}, top_up), value_date=_DAY)
+    yield replace(
+        _put("transfers", top_up.id, {**_leg(top_up), "value_date": _VALUE_DATE}, top_up), value_date=_VALUE_DATE
+    )
     yield _transfer(line("fee-again", wallet, FEES))
+    # Place a hold of `price`, raise it to three times that, and capture a part. The rest stays on hold until the end.
     hold = line("hold", wallet, SUPPLIER)
     part = line("part", wallet, SUPPLIER, price + 1)
     yield replace(_put("holds", hold.id, {**_leg(hold), "flags": ["maker_only"]}, hold), moves=False)
     raised = _post(f"holds/{hold.id}/adjust", {"total": str(3 * price)}, line("raise", wallet, SUPPLIER))
     yield replace(raised, moves=False)
     yield _post(f"holds/{hold.id}/post", {"amount": str(part.amount), "flags": ["keep_rest"]}, part)
+    # Reserve the sale and its fee in one transaction, and post it. Then pay the seller's money out.
     legs = line("sale/0", wallet, seller), line("sale/1", wallet, FEES, 1 + price // 10)
     held = [{**_leg(leg), "flags": ["pending"]} for leg in legs]
     yield replace(_put("transactions", f"{name}-sale", {"legs": held}, *legs), moves=False)
     yield _post(
-        f"transactions/{name}-sale/post", {}, *(leg._replace(id=f"{name}-sold/{at}") for at, leg in enumerate(legs))
+        f"transactions/{name}-sale/post",
+        {},
+        *(leg._replace(id=f"{name}-sold/{index}") for index, leg in enumerate(legs)),
     )
-    yield _message(line("payout", seller, SUPPLIER))
+    yield _iso_payment(line("payout", seller, SUPPLIER))
     # Reverse the sale in a dispute. The seller's account is empty by now, so the reversal must be forced.
     dispute = f"transfers/{name}-sold%2F0/reverse"
     yield replace(_post(dispute, {"flags": ["forced", "take_rest"]}, line("chargeback", seller, wallet)), by=DISPUTES)
+    # Cover the seller's debt with 1 to spare, and close the account. That makes three transfers, of which the first
+    # sweeps the balance to FEES.
     yield _transfer(line("cover", FLOAT, seller, price + 1))
-    closing = (line(f"close/{at}", seller, FEES, amount) for at, amount in enumerate((1, 0, 0)))
+    closing = (line(f"close/{index}", seller, FEES, amount) for index, amount in enumerate((1, 0, 0)))
     yield replace(_post(f"accounts/{seller}/close", {"credit_account": FEES}, *closing), by=DISPUTES)
+    # About three orders in four capture more of the hold. The others void the 2 * price - 1 that is left of it.
     if price % 4:
         yield _post(f"holds/{hold.id}/post", {"amount": str(price)}, line("capture", wallet, SUPPLIER))
     else:
@@ -142,6 +159,7 @@ class InterruptedHolds:
 
 
 def interrupted_holds() -> InterruptedHolds:
+    """Return the requests for four holds of one guest, each of which loses a different change in the failover."""
     guest = f"{SHOP}:guest"
     total = 30_000
     lowered = 10_000
@@ -151,14 +169,16 @@ def interrupted_holds() -> InterruptedHolds:
     payees = {"flight": FEES, "hotel": FEES, "car": SUPPLIER, "deposit": FEES}
 
     def change(hold: str, action: str, id_: str, amount: int = total, /, **body: object) -> ShopRequest:
-        write = _post(f"holds/{hold}/{action}", body, SentPayment(id_, guest, payees[hold], amount, CURRENCY))
-        return replace(write, moves=action == "post")
+        request = _post(f"holds/{hold}/{action}", body, SentPayment(id_, guest, payees[hold], amount, CURRENCY))
+        return replace(request, moves=action == "post")
 
     def refund(capture: str, amount: int) -> ShopRequest:
         line = SentPayment(f"{capture}-refund", FEES, guest, amount, CURRENCY)
         return _post(f"transfers/{capture}/reverse", {"amount": str(amount)}, line)
 
     holds = [SentPayment(name, guest, payee, total, CURRENCY) for name, payee in payees.items()]
+    # Maps each lost request to the list in which reconcile must report it: "brought_back" if it is made again, "left"
+    # if the operator must decide, and "omitted" if reconcile leaves it out by itself.
     lost = {
         change("flight", "void", "flight-cancelled"): "left",
         change("hotel", "adjust", "hotel-lowered", total=str(lowered)): "left",
@@ -177,7 +197,7 @@ def interrupted_holds() -> InterruptedHolds:
             *(change(hold, "void", f"{hold}-released") for hold in ("car", "deposit")),
         ],
         refunds=[refund("flight-captured", total), refund("hotel-captured", total - lowered)],
-        outcomes={write.id: outcome for write, outcome in lost.items()},
+        outcomes={request.id: outcome for request, outcome in lost.items()},
     )
 
 
@@ -198,11 +218,13 @@ def _transfer(line: SentPayment) -> ShopRequest:
     return _put("transfers", line.id, _leg(line), line)
 
 
-def _message(line: SentPayment) -> ShopRequest:
+def _iso_payment(line: SentPayment) -> ShopRequest:
+    """Build a request that sends this payment as an ISO 20022 message."""
     row = line.id, line.debit_account, line.credit_account, money.format(line.amount, CURRENCY), CURRENCY, "", "payout"
     return ShopRequest(line.id, "POST", ISO_PATH, "".join(sample.pain001_pieces(line.id, lambda: iter([row]))), (line,))
 
 
+# The number of concurrent tasks that send orders.
 _CUSTOMERS: Final = 3
 # The shop normally pays at this low rate, because a drill spends most of its time waiting. `rush` speeds it up.
 _WRITES_PER_S: Final = 4
@@ -211,9 +233,13 @@ _RETRY_AFTER_S: Final = 0.3
 
 
 class GatewayAnswer(Enum):
+    """What a gateway's reply means for the shop. The table at the top of this file says how the shop reacts."""
+
     MADE = "made"
     REFUSED = "refused"
+    # There is no final answer yet.
     AGAIN = "again"
+    # The gateway takes no writes until an operator admits them.
     RESTORED = "restored"
     SURPRISE = "surprise"
 
@@ -250,9 +276,10 @@ class Shop(BackgroundLoad):
         # Describes each final answer that was not the expected one.
         self.surprises: list[str] = []
         # The number of customers (concurrent tasks) who got the error `restored`, and now wait for `go_on`.
-        self._waiting = 0
+        self._refused_customers = 0
+        # `go_on` sets both. Once writes are admitted, the error `restored` counts as a surprise.
         self._is_admitted = self._sends_repeats = False
-        self._may_go_on: Future[None] = Future()
+        self._resumed: Future[None] = Future()
 
     def rush(self, payments: int, *, at_most_s: float = math.inf) -> None:
         """Pay at a high rate until this many payments are answered, and return while more are still in flight.
@@ -263,10 +290,10 @@ class Shop(BackgroundLoad):
         self.wait_for_more(payments, at_most_s=at_most_s)
         self._schedule.set_rate(_WRITES_PER_S)
 
-    def wait_turned_away(self) -> bool:
+    def wait_until_refused_as_restored(self) -> bool:
         """Wait until every customer has been refused with the error `restored`. Return False on timeout."""
         with self._progress:
-            return self._progress.wait_for(lambda: self._waiting == _CUSTOMERS, SILENCE_MAX_S)
+            return self._progress.wait_for(lambda: self._refused_customers == _CUSTOMERS, SILENCE_MAX_S)
 
     def go_on(self, repeated: Sequence[ShopRequest], *, as_repeats: bool = False) -> None:
         """Resume paying once writes are admitted, resending `repeated` first. Raises LocalClusterError on no answer.
@@ -275,77 +302,79 @@ class Shop(BackgroundLoad):
         """
         self._is_admitted = True
         self._sends_repeats = as_repeats
-        for write in repeated:
-            self._send_until_answered(write)
+        for request in repeated:
+            self._send_until_answered(request)
         self._sends_repeats = False
-        self._may_go_on.set_result(None)
+        self._resumed.set_result(None)
 
     def send(self, writes: Sequence[ShopRequest]) -> None:
         """Send these requests in order. Raises LocalClusterError on no answer, or on the error `restored`."""
-        for write in writes:
+        for request in writes:
             began_at = time.monotonic()
-            answer = self._send_until_answered(write)
+            answer = self._send_until_answered(request)
             if answer is GatewayAnswer.RESTORED:
-                raise LocalClusterError(f"{write.id} was refused as `restored`: writes have not been admitted")
+                raise LocalClusterError(f"{request.id} was refused as `restored`: writes have not been admitted")
             if answer is not GatewayAnswer.SURPRISE:
-                self.told.append((write, time.time_ns()))
-                self._note(began_at, len(write.lines))
+                self.told.append((request, time.time_ns()))
+                self._note(began_at, len(request.lines))
 
     def forget(self, ids: Collection[str]) -> None:
         """Remove these requests from the shop's records, because an operator has decided that they stay lost."""
-        self.told = [(write, at_ns) for write, at_ns in self.told if write.id not in ids]
+        self.told = [(request, at_ns) for request, at_ns in self.told if request.id not in ids]
 
-    def _send_until_answered(self, write: ShopRequest) -> GatewayAnswer:
+    def _send_until_answered(self, request: ShopRequest) -> GatewayAnswer:
         give_up_at = time.monotonic() + SILENCE_MAX_S
-        while (answer := self._send(write)) is GatewayAnswer.AGAIN:
+        while (answer := self._send(request)) is GatewayAnswer.AGAIN:
             if time.monotonic() > give_up_at:
-                raise LocalClusterError(f"{write.id} was sent again, and had no answer for {SILENCE_MAX_S:g} s")
+                raise LocalClusterError(f"{request.id} was sent again, and had no answer for {SILENCE_MAX_S:g} s")
         return answer
 
     async def _pay(self, client: AsyncClient) -> None:
-        # A hold's post or void waits in `due` until the customer's next order, so every disaster finds open holds.
-        due: list[ShopRequest] = []
-        while due or not self._schedule.is_over():
-            new = [] if self._schedule.is_over() else list(next(self._orders))
-            for write in (*new[:-1], *due):
+        # A hold's post or void waits in `deferred` until the customer's next order, so every disaster finds open holds.
+        deferred: list[ShopRequest] = []
+        while deferred or not self._schedule.is_over():
+            requests = [] if self._schedule.is_over() else list(next(self._orders))
+            for request in (*requests[:-1], *deferred):
                 await self._run_to_completion(
-                    self._write, client, write, await self._schedule.turn() or time.monotonic()
+                    self._attempt, client, request, await self._schedule.turn() or time.monotonic()
                 )
-            due = new[-1:]
+            deferred = requests[-1:]
 
-    async def _write(self, _: AsyncClient, write: ShopRequest) -> int:
-        answer = await asyncio.to_thread(self._send, write)
+    async def _attempt(self, _: AsyncClient, request: ShopRequest) -> int:
+        """Send a request once, and return the number of its transfers. Raises OutcomeUnknown to have it sent again."""
+        answer = await asyncio.to_thread(self._send, request)
         if answer is GatewayAnswer.RESTORED:
             with self._progress:
-                self._waiting += 1
+                self._refused_customers += 1
                 self._progress.notify_all()
-            await asyncio.wrap_future(self._may_go_on)
+            await asyncio.wrap_future(self._resumed)
         if answer in (GatewayAnswer.RESTORED, GatewayAnswer.AGAIN):
             self._schedule.skip_backlog()
-            raise OutcomeUnknown(f"{write.id} has no final answer yet")
+            raise OutcomeUnknown(f"{request.id} has no final answer yet")
         if answer is not GatewayAnswer.SURPRISE:
-            self.told.append((write, time.time_ns()))
-        return len(write.lines)
+            self.told.append((request, time.time_ns()))
+        return len(request.lines)
 
-    def _send(self, write: ShopRequest) -> GatewayAnswer:
-        is_iso = write.path == ISO_PATH
+    def _send(self, request: ShopRequest) -> GatewayAnswer:
+        """Send a request to the gateways in random order until one replies, and record any unexpected final answer."""
+        is_iso = request.path == ISO_PATH
         headers = {
-            "Authorization": f"Bearer {self._tokens[write.by]}",
+            "Authorization": f"Bearer {self._tokens[request.by]}",
             "Content-Type": f"application/{'xml' if is_iso else 'json'}",
         }
-        if write.method == "POST" and not is_iso:
-            headers["Idempotency-Key"] = write.id
+        if request.method == "POST" and not is_iso:
+            headers["Idempotency-Key"] = request.id
         if self._sends_repeats and not is_iso:
             headers["Raftpay-Repeat"] = "true"
         for port in random.sample(self._gateways, len(self._gateways)):
-            status, body = fetch(port, write.path, headers, method=write.method, body=write.body)
+            status, body = fetch(port, request.path, headers, method=request.method, body=request.body)
             if status != NO_REPLY:
                 break
         answer = classify_reply(status, body)
-        due = GatewayAnswer.REFUSED if write.is_refused else GatewayAnswer.MADE
+        expected = GatewayAnswer.REFUSED if request.is_refused else GatewayAnswer.MADE
         if answer is GatewayAnswer.AGAIN:
             time.sleep(_RETRY_AFTER_S)
-        elif answer is not due and (self._is_admitted or answer is not GatewayAnswer.RESTORED):
-            self.surprises.append(f"{write.id} was not {due.value}: {status} {body[-200:]}")
+        elif answer is not expected and (self._is_admitted or answer is not GatewayAnswer.RESTORED):
+            self.surprises.append(f"{request.id} was not {expected.value}: {status} {body[-200:]}")
             return GatewayAnswer.SURPRISE
         return answer

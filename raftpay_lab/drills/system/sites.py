@@ -3,6 +3,9 @@
 All processes and operator's commands use the real `raftpay` command line. The sites share one encrypted backup. Each
 reaches it through its own symlink, so removing the symlink cuts that site off, like a lost network mount. If the backup
 is in an S3 bucket, each site has its own TCP proxy instead.
+
+A *site* is a zone. To *mount* or *unmount* a site is to connect it to the backup or to cut it off. Its *programs* are
+its gateway and its relay. A third site, `lab`, stays empty unless a drill restores a test copy there.
 """
 
 import itertools
@@ -36,9 +39,10 @@ SITE_TIMEOUT_S: Final = 120.0
 _TRANSCRIPT_NAME: Final = "commands.log"
 _NODES: Final = ("n1", "n2", "n3")
 SPARE: Final = "n4"
-_PORTS: Final = 2 * (len(_NODES) + 1) + 2
+# A peer port and a client port for each node and the spare, and one port each for the gateway and the relay.
+_PORTS_PER_SITE: Final = 2 * (len(_NODES) + 1) + 2
 # The Raft timeouts are longer than usual, because up to nine nodes share this machine.
-_RAFT: Final = "[raft]\nheartbeat_s = 0.2\nelection_timeout_min_s = 1.0\nelection_timeout_max_s = 2.0\n"
+_RAFT_SETTINGS: Final = "[raft]\nheartbeat_s = 0.2\nelection_timeout_min_s = 1.0\nelection_timeout_max_s = 2.0\n"
 
 Done = subprocess.CompletedProcess[str]
 
@@ -47,8 +51,11 @@ Done = subprocess.CompletedProcess[str]
 class AutomationTimes:
     """The timeouts that govern automatic recovery, in a system with a spare node and a standby that promotes itself."""
 
+    # How long the standby waits for news from the primary before it promotes itself.
     silence_s: float
+    # How long the primary may go on acknowledging payments without reaching the backup target.
     lease_s: float
+    # How long a voter must be silent before the spare replaces it.
     replace_after_s: float
     # Whether the backup is synchronous. If so, the system has no spare node.
     is_synchronous: bool = False
@@ -59,10 +66,10 @@ class AutomationTimes:
         return f"silence {self.silence_s:g} s, lease {self.lease_s:g} s, replacement after {self.replace_after_s:g} s"
 
 
-def wait_until(is_so: Callable[[], object], *, pause_s: float = 0.25, timeout_s: float = SITE_TIMEOUT_S) -> bool:
-    """Poll until `is_so` returns a true value. Return False on timeout."""
+def wait_until(condition: Callable[[], object], *, pause_s: float = 0.25, timeout_s: float = SITE_TIMEOUT_S) -> bool:
+    """Poll until `condition` returns a true value. Return False on timeout."""
     give_up_at = time.monotonic() + timeout_s
-    while not is_so():
+    while not condition():
         if time.monotonic() > give_up_at:
             return False
         time.sleep(pause_s)
@@ -70,7 +77,10 @@ def wait_until(is_so: Callable[[], object], *, pause_s: float = 0.25, timeout_s:
 
 
 def spawn(words: Sequence[object], folder: Path, output: int, environment: Mapping[str, str]) -> subprocess.Popen[str]:
-    """Start `raftpay` with these arguments, in a process that dies with this one."""
+    """Start `raftpay` with the arguments `words` in `folder`, in a process that dies with this one.
+
+    `output` is the file descriptor, or `subprocess.PIPE`, for both its standard output and its standard error.
+    """
     return subprocess.Popen(
         [sys.executable, "-P", "-m", "raftpay_lab.drills.system.child", str(os.getpid()), *map(str, words)],
         cwd=folder,
@@ -86,6 +96,7 @@ def spawn(words: Sequence[object], folder: Path, output: int, environment: Mappi
 
 
 def is_relay_sending(metrics_port: int) -> bool:
+    """Return whether the relay with this metrics port says that it is the active one, which sends the webhooks."""
     return bool(re.search(r"^raftpay_relay_sending\{.*\} 1", fetch(metrics_port, "/metrics")[1], re.MULTILINE))
 
 
@@ -96,14 +107,18 @@ class DrillSite:
         self.root = root
         self.name = name
         self.gateway_port, self.relay_port, *self._ports = ports
+        # The nodes' ports alternate between peer and client. These are the client addresses, without the spare's.
         self.addresses = [f"{LOOPBACK}:{port}" for port in self._ports[1::2][: len(_NODES)]]
+        # This is a placeholder until `init` configures the site's first cluster.
         self.cluster = LocalCluster(root)
         self._mount = root / f"mount-{name}"
         self.target = bucket or (self._mount / "ledger").as_uri()
+        # With an S3 `bucket`, the proxy through which this site reaches it. None if the backup is in a folder.
         self.route = BucketRoute() if bucket else None
         self._environment = {} if self.route is None else self.route.environment
         # The recovery commands that the operator has run at this site, without their options.
         self.commands: list[str] = []
+        # The processes of the gateway and the relay, under their commands "serve" and "relay".
         self.programs: dict[str, subprocess.Popen[str]] = {}
         self._folders = (root / f"{name}-{number}" for number in itertools.count(1))
 
@@ -148,11 +163,13 @@ class DrillSite:
         text = (folder / CONFIG_NAME).read_text()
         if settings:
             text = text.replace("[cluster]\n", f"[cluster]\nstep_aside = false\n{keys}") + settings
+        # Replace the ports and the backup's path that `init` chose with this site's own.
         text = re.sub(f'"{LOOPBACK}:[0-9]+"', lambda _: f'"{LOOPBACK}:{next(ports)}"', text)
         (folder / CONFIG_NAME).write_text(re.sub('"file://.*"', f'"{self.target}"', text))
         self.cluster = LocalCluster(folder, is_new=bool(settings), environment=self._environment)
 
     def restore(self, *options: str) -> None:
+        """Run `raftpay restore` with these options, and start the restored cluster."""
         self.run("restore", "--from", self.target, "--identity", IDENTITY_NAME, *options)
         self.start_nodes()
 
@@ -163,11 +180,11 @@ class DrillSite:
     def leader(self) -> NodeStatus:
         """Wait until this site has a leader, and return its status. Raises LocalClusterError on timeout."""
 
-        def look() -> NodeStatus | None:
+        def ready_leader() -> NodeStatus | None:
             answers = filter(None, (self.cluster.probe(name, timeout_s=5) for name in self.cluster.names))
-            return next((one for one in answers if one.role == "leader" and one.is_ready), None)
+            return next((status for status in answers if status.role == "leader" and status.is_ready), None)
 
-        return self.cluster.wait(look, SITE_TIMEOUT_S, f"no node of {self.name} leads", pause_s=0.25)
+        return self.cluster.wait(ready_leader, SITE_TIMEOUT_S, f"no node of {self.name} leads", pause_s=0.25)
 
     def voters(self) -> set[str]:
         leader = self.leader()
@@ -184,12 +201,16 @@ class DrillSite:
         wait_until(lambda: node_reader.ask(Operations.status, Request()).applied_index >= index)
 
     def wait_backed_up(self) -> None:
+        """Wait until the backup has everything that this site's leader has applied so far."""
         leader = self.leader()
         backups = open_backups(self.target, None)
-        wait_until(lambda: any(one.bootstrap_id == leader.founding_id for one in backups.histories(is_whole=False)))
+        wait_until(
+            lambda: any(history.bootstrap_id == leader.founding_id for history in backups.histories(is_whole=False))
+        )
         wait_backed_up(backups, CLUSTER_ID, leader.founding_id, index=leader.applied_index)
 
     def mount(self) -> None:
+        """Connect this site to the backup, if it is cut off."""
         if self.route is not None:
             self.route.is_cut = False
         if not self._mount.exists():
@@ -207,6 +228,7 @@ class DrillSite:
         return [node.data for node in self.cluster.config.nodes.values() if node.data.exists()]
 
     def move_disks_aside(self) -> list[Path]:
+        """Move the nodes' data directories into a new folder, and return their new paths."""
         aside = Path(tempfile.mkdtemp(prefix="old-", dir=self.cluster.directory))
         return [disk.rename(aside / disk.name) for disk in self.disks()]
 
@@ -238,11 +260,12 @@ class DrillSites:
         self.root = root
         self._webhook_url = webhook_url
         self._secret = secret
-        ports = free_ports(3 * _PORTS)
+        ports = free_ports(3 * _PORTS_PER_SITE)
         self.live, self.other, self.lab = (
             DrillSite(root, name, ports[number::3], bucket) for number, name in enumerate(("east", "west", "lab"))
         )
         self.addresses = [*self.live.addresses, *self.other.addresses]
+        # The certificates and tokens are in the folder of the first cluster.
         self._tls = root / "east-1" / "tls"
 
     def close(self) -> None:
@@ -252,35 +275,38 @@ class DrillSites:
                 site.route.close()
 
     def build(self, times: AutomationTimes | None = None) -> str:
-        """Set up both sites as the user guides describe, and return the shop's token."""
+        """Set up both sites as the user guides describe, and return the shop's token.
+
+        With `times`, the system recovers automatically. With None, it has no lease, no spare and no armed standby.
+        """
         (self.root / "backup" / "ledger").mkdir(parents=True)
-        first = self.live
-        settings = f'{_RAFT}[backup]\ntarget = "{first.target}"\nkey = "{KEY_NAME}"\n'
+        primary = self.live
+        settings = f'{_RAFT_SETTINGS}[backup]\ntarget = "{primary.target}"\nkey = "{KEY_NAME}"\n'
         if times is None:
-            first.init("--cluster", CLUSTER_ID, settings=settings)
+            primary.init("--cluster", CLUSTER_ID, settings=settings)
         elif times.is_synchronous:
-            first.init("--cluster", CLUSTER_ID, settings=f"{settings}lease_s = {times.lease_s}\nsynchronous = true\n")
+            primary.init("--cluster", CLUSTER_ID, settings=f"{settings}lease_s = {times.lease_s}\nsynchronous = true\n")
         else:
             settings = f"{settings}lease_s = {times.lease_s}\n"
             keys = f"replace_after_s = {times.replace_after_s}\n"
-            first.init("--cluster", CLUSTER_ID, f"--spare={SPARE}={LOOPBACK}", settings=settings, keys=keys)
-        first.run("backup key")
-        first.cluster.start()
-        first.cluster.wait_ready(timeout_s=SITE_TIMEOUT_S)
+            primary.init("--cluster", CLUSTER_ID, f"--spare={SPARE}={LOOPBACK}", settings=settings, keys=keys)
+        primary.run("backup key")
+        primary.cluster.start()
+        primary.cluster.wait_ready(timeout_s=SITE_TIMEOUT_S)
         accounts = self.root / "accounts.csv"
         accounts.write_text("id,currency\n" + "".join(f"{name},{CURRENCY}\n" for name in (FLOAT, FEES, SUPPLIER)))
-        first.run("account load", accounts)
+        primary.run("account load", accounts)
         token = self.grant(SHOP, "--role=payer", f"--accounts={SHOP}:")
         # The automatic-recovery drills also make bulk payments. Limit the relay to the shop, so they send no webhooks.
         self.grant("relay", "--role=reader", "--with=relay", *([f"--accounts={SHOP}:"] if times else []))
-        self.start_programs(first)
+        self.start_programs(primary)
         # Wait for the relay before any payment, because a new webhook endpoint skips all earlier events.
         self.wait_sending()
         self.clone(self.other)
         self.start_programs(self.other)
         if times is not None:
             self.arm(times)
-        first.commands.clear()
+        primary.commands.clear()
         self.other.commands.clear()
         return token
 
@@ -314,6 +340,7 @@ class DrillSites:
         return path.read_text().strip()
 
     def swap(self) -> None:
+        """Record that the standby's site is now the live one. This changes nothing in the clusters."""
         self.live, self.other = self.other, self.live
 
     def clone(self, site: DrillSite, *options: str) -> None:
@@ -322,8 +349,8 @@ class DrillSites:
         The new cluster gets the live site's CAs and settings.
         """
         self.live.wait_backed_up()
-        first = self.live.cluster
-        site.init("--standby-of", first.config_path, "--identity", first.directory / IDENTITY_NAME)
+        primary = self.live.cluster
+        site.init("--standby-of", primary.config_path, "--identity", primary.directory / IDENTITY_NAME)
         site.restore(*options)
 
     def rejoin(self) -> None:
@@ -334,6 +361,7 @@ class DrillSites:
         self.start_programs(self.other)
 
     def start_programs(self, site: DrillSite) -> None:
+        """Start this site's gateway and relay unless they run, and wait until both answer. Both know both clusters."""
         addresses = [f"--address={address}" for address in self.addresses]
         listen = f"--listen={LOOPBACK}:{site.gateway_port}"
         site.start("serve", listen, "--certificate", self._tls / "nodes-ca.crt", *addresses)

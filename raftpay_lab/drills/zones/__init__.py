@@ -10,10 +10,12 @@ The modules are:
 
 from typing import Final
 
+# The main zone has two nodes and the leader, the near zone has one node, and the far zone has two.
 MAIN: Final = "main"
 NEAR: Final = "near"
 FAR: Final = "far"
 ZONES: Final = (MAIN, NEAR, FAR)
+# Maps each fault's name on the command line to its description.
 ZONE_FAULTS: Final = {
     "kill": "the zone's nodes, gateway and relay are killed",
     "silence": "they are frozen, so they close no connection",

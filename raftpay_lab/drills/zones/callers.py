@@ -1,4 +1,8 @@
-"""The two applications of the drill: one pays with the Python client, the other through gateways at several zones."""
+"""The two applications of `raftpay drill zones`: one pays with the Python client, the other through the gateways.
+
+Both build on `Payers` (drills/load.py), which pays in a background thread, retries each payment until it is answered,
+and remembers the answers. The longest wait of a caller during a fault is the outage that the drill reports.
+"""
 
 import asyncio
 import time
@@ -30,6 +34,7 @@ class TimedCaller(Payers):
     async def _run_to_completion(
         self, call: Callable[[AsyncClient, T], Awaitable[int]], client: AsyncClient, work: T, began_s: float
     ) -> bool:
+        """Time the call from now, instead of from `began_s`, the time at which it was due."""
         return await super()._run_to_completion(call, client, work, time.monotonic())
 
 
@@ -48,6 +53,11 @@ class HttpCaller(TimedCaller):
             await super()._generate()
 
     async def _create(self, client: AsyncClient, numbers: range) -> int:
+        """Send one payment over HTTP instead of through `client`, and return 1 once any gateway acknowledges it.
+
+        An earlier attempt keeps running while the next gateway is tried. Raises OutcomeUnknown if all attempts fail, so
+        that the payment is retried.
+        """
         (number,) = numbers
         transfer = self.transfer(number)
         untried = list(self._gateways)
@@ -59,6 +69,7 @@ class HttpCaller(TimedCaller):
                 patience_s = NEXT_GATEWAY_AFTER_S if untried else None
                 ended, attempts = await asyncio.wait(attempts, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
                 if any(attempt.result() for attempt in ended):
+                    # Record the acknowledgement, with the wall clock standing in for the ledger's time.
                     self._answers[number] = time.time_ns()
                     return 1
         finally:

@@ -3,6 +3,10 @@
 Every connection passes through one proxy process, with or without a delay, so the proxy's own cost is on both sides of
 a comparison. `LocalCluster.slow` would not do for a link of two milliseconds: it uses the node's event loop, whose
 timers round each delay up by as much as a millisecond. The proxy's loop uses select(), which counts microseconds.
+
+`raftpay drill zones` uses `DelayedLinks`, which runs this module as the proxy process. It writes a line "true" or
+"false" to the proxy's input to switch the delays. The proxy answers each line with its median *lateness*: the seconds
+by which it delivered data later than planned.
 """
 
 import asyncio
@@ -26,6 +30,7 @@ from raftpay_lab.drills.load import run_load
 
 # The key in `ProxiedPort.round_trips_s` for every caller that is not a node.
 CLIENTS: Final = ""
+# The median lateness is taken over at most this many of the latest deliveries.
 _LATENESS_KEPT: Final = 10_000
 
 
@@ -52,7 +57,7 @@ class DelayedLinks:
         self.switch(is_delayed=False)
 
     def switch(self, *, is_delayed: bool) -> float:
-        """Turn the delays on or off. Return how many seconds too late the median message was since the last call."""
+        """Turn the delays on or off. Return the median lateness in seconds since the last call, or 0 if none."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         try:
@@ -76,8 +81,8 @@ class _Proxy:
     async def serve(self, ports: Sequence[ProxiedPort]) -> None:
         for port in ports:
             await listen(partial(_CallerEnd, self, port), port.address, key="client")
-        while order := await asyncio.to_thread(sys.stdin.buffer.readline):
-            self.is_delayed = msgspec.json.decode(order, type=bool)
+        while line := await asyncio.to_thread(sys.stdin.buffer.readline):
+            self.is_delayed = msgspec.json.decode(line, type=bool)
             sys.stdout.write(f"{median(self.lateness_s or [0.0])}\n")
             sys.stdout.flush()
             self.lateness_s.clear()
@@ -111,10 +116,12 @@ class _End(asyncio.Protocol):
 
     def _send(self, data: bytes) -> None:
         self._in_flight.append((self._loop.time() + self._delay_s, data))
+        # If older data is queued, its delivery is already arranged, and will take this data along in order.
         if len(self._in_flight) == 1:
             self._deliver()
 
     def _deliver(self) -> None:
+        """Pass on all data that is due, and set a timer for the rest. Do nothing until the other side is connected."""
         while self._in_flight and self._other is not None:
             due_s, data = self._in_flight[0]
             late_s = self._loop.time() - due_s
@@ -146,7 +153,7 @@ class _CallerEnd(_End):
         self._send(data)
 
     async def _dial(self) -> None:
-        # TCP's handshake would take three delays until the node has the first bytes.
+        # Over a real link, the first bytes would arrive after three one-way delays: SYN, SYN-ACK, and the data itself.
         await asyncio.sleep(3 * self._delay_s)
         try:
             self._other = await dial(partial(_End, self._proxy, self, self._round_trip_s), self._port.behind)

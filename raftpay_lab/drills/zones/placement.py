@@ -2,6 +2,10 @@
 
 The nodes have default settings, and an asynchronous backup without a lease. The main and the near zone each have a
 gateway and a relay too. All clients are as far from each node as the main zone is.
+
+The *placement* is five nodes in three zones: two in the main zone, which leads, one in a near zone and two in a far
+one. `raftpay drill zones` runs on it. A proxy (links.py) adds the delays between the zones. The *store* is the backup
+target, and a *program* is a gateway or a relay.
 """
 
 import secrets
@@ -44,7 +48,7 @@ class RoundTrips:
 
 
 class _Program:
-    """A gateway or a relay, which serves /healthz on `port`."""
+    """A process of a gateway or a relay, which serves /healthz on `port`. `words` are its arguments for `raftpay`."""
 
     def __init__(self, zone: str, port: int, words: list[object], folder: Path) -> None:
         self.zone = zone
@@ -63,6 +67,7 @@ class _Program:
         self.process.wait()
 
     def wait_ready(self) -> None:
+        # `fetch` returns the HTTP status first, which is 0 as long as nothing answers.
         wait_until(lambda: self.process.poll() is not None or fetch(self.port, "/healthz")[0], pause_s=_POLL_S)
         if not fetch(self.port, "/healthz")[0]:
             raise LocalClusterError(f"{self.name} does not run: see its log in {self._folder}")
@@ -151,6 +156,7 @@ class Placement:
         cluster.wait(self._try_lead_from_main, SITE_TIMEOUT_S, f"no node of {MAIN} leads", pause_s=_POLL_S)
 
     def _try_lead_from_main(self) -> str | None:
+        """Return the leader if it is in the main zone. Otherwise hand over to a node there. None means failure."""
         preferred = self.cluster.nodes_in(MAIN)
         if (leader := self.cluster.wait_leader()) in preferred:
             return leader
@@ -163,7 +169,7 @@ class Placement:
 
     @contextmanager
     def struck(self, zone: str, fault: str) -> Iterator[None]:
-        """Let one of ZONE_FAULTS strike a zone during the context."""
+        """Inject one of ZONE_FAULTS into a zone, and repair it when the context ends."""
         cluster = self.cluster
         names = cluster.nodes_in(zone)
         programs = [program for program in self._programs if program.zone == zone]
@@ -208,15 +214,19 @@ def running_placement(folder: Path, round_trips: RoundTrips, bucket: str) -> Ite
 
 def _write_config(folder: Path, target: str, round_trips: RoundTrips) -> list[ProxiedPort]:
     """Write a cluster file in which every node is reached through the proxy, and return the proxy's ports."""
-    free = iter(free_ports(4 * len(NODE_ZONES)))
-    dialled = [(next(free), next(free)) for _ in NODE_ZONES]
-    text = render_local(cluster_id=f"drill-{secrets.token_hex(4)}", ports=dialled, zones=NODE_ZONES, leader_zone=MAIN)
+    # Each node needs four ports: a peer port and a client port at the proxy, and the two behind them at which it
+    # listens.
+    unused_ports = iter(free_ports(4 * len(NODE_ZONES)))
+    proxy_ports = [(next(unused_ports), next(unused_ports)) for _ in NODE_ZONES]
+    text = render_local(
+        cluster_id=f"drill-{secrets.token_hex(4)}", ports=proxy_ports, zones=NODE_ZONES, leader_zone=MAIN
+    )
     ports = []
-    for (name, zone), (peer_port, client_port) in zip(NODE_ZONES.items(), dialled, strict=True):
+    for (name, zone), (peer_port, client_port) in zip(NODE_ZONES.items(), proxy_ports, strict=True):
         from_peers = {peer: round_trips.between_s(zone, other) for peer, other in NODE_ZONES.items()}
         from_clients = {CLIENTS: round_trips.between_s(zone, MAIN)}
         for key, port, round_trips_s in (("peer", peer_port, from_peers), ("client", client_port, from_clients)):
-            ports.append(ProxiedPort(f"{LOOPBACK}:{port}", f"{LOOPBACK}:{next(free)}", round_trips_s))
+            ports.append(ProxiedPort(f"{LOOPBACK}:{port}", f"{LOOPBACK}:{next(unused_ports)}", round_trips_s))
             text = text.replace(f"[nodes.{name}]\n", f'[nodes.{name}]\n{key}_listen = "{ports[-1].behind}"\n')
     (folder / CONFIG_NAME).write_text(f'{text}\n[backup]\ntarget = "{target}"\n')
     return ports
