@@ -50,7 +50,7 @@ class HttpBackend:
             async with self._session.request(method, url, json=body, headers=headers) as reply:
                 document = msgspec.json.decode(await reply.read(), type=dict[str, Any])
         except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise OutcomeUnknown(f"{url}: {error or 'no reply'}", "Send it again") from error
+            raise OutcomeUnknown(f"{url}: {str(error) or 'no reply'}", "Send it again") from error
         if reply.ok or (body is not None and document.get("happened") == "no"):
             return document
         message = f"{url}: {reply.status} {document.get('detail', '')}"
