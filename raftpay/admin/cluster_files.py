@@ -8,7 +8,7 @@ members as they will be after the replacement. The files of the other hosts stay
 addresses that its file lacks from the log.
 
 The backup has two key files. KEY_NAME lets a node encrypt what it uploads. IDENTITY_NAME, the *identity*, also decrypts
-the backup, so only the operator and a standby's nodes get it.
+the backup, so a primary's nodes do not get it. The operator, a standby's nodes and Kubernetes' verification job do.
 """
 
 import contextlib

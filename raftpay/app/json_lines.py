@@ -79,7 +79,7 @@ def _to_json_object(event: Struct) -> dict[str, object]:
             fields[name] = names_of(_flag_kind(type(event)), value)
         elif name in _ITEM_TYPES and value:
             fields[name] = [*map(_to_json_object, value)]
-        # These three are kept if they are 0, because their default is None, which means something else.
+        # These three are kept if they are 0, because a missing key is read as None, which means something else.
         elif value or (value == 0 and name in ("amount", "balance_min", "balance_max")):
             fields[_JSON_KEYS.get(name, name)] = value
     return fields

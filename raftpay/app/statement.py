@@ -6,8 +6,7 @@ page is in memory at a time. This module also checks that the lines add up from 
 which is a real check because the ledger stores balances and amounts separately.
 
 A statement goes either by booking time or, if `period.days` is set, by *value date*: the day on which a transfer
-counts, which may be before it was booked. The command line uses Statement, and the gateway and the camt.053 export use
-AsyncStatement.
+counts, which may be before it was booked. The command line uses Statement, and the gateway uses AsyncStatement.
 """
 
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -65,7 +64,7 @@ class StatementLine:
 
     @property
     def kind(self) -> str:
-        """ "post" for the capture of a hold, "reversal" for a refund, or "" for a plain transfer."""
+        """Return "post" for the capture of a hold, "reversal" for a refund, or "" for a plain transfer."""
         return next((kind for flag, kind in _KINDS.items() if self.transfer.flags & flag), "")
 
     @property

@@ -3,9 +3,9 @@
 gateway.py reports the beginning and the end of each request. A reply is *late* if its caller has given up, or if it
 took more than half of the deadline.
 
-1. A worker is *saturated* if its replies are late, and its event loop has had no time to spare for a second. Nothing is
-   refused unless both hold. So requests just queue up in a short burst, while the cluster is slow, and while their
-   callers are patient.
+1. A worker is *saturated* if its replies are late, and its event loop has had no time to spare for a second. This
+   module refuses nothing unless both hold. So requests just queue up in a short burst, while the cluster is slow, and
+   while their callers are patient.
 2. A saturated worker keeps only as many requests in progress as it has lately finished in a quarter of a second. More
    would add no throughput, and would wait until their callers have given up.
 3. A token that has less than an equal share of that number is still served.

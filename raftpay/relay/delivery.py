@@ -50,8 +50,8 @@ class Delivery:
         self._name = position.path.name
         # The counts of confirmed events and failed attempts, for /metrics.
         self.confirmed = self.failures = 0
-        # The earliest monotonic time for the next request. The receiver's Retry-After header sets it. It is -inf if
-        # there is no pause, and inf after an HTTP 410, which stops the endpoint.
+        # The earliest monotonic time for the next request. The receiver's Retry-After header sets it. A time in the
+        # past, such as -inf, means no pause. It is inf after an HTTP 410, which stops the endpoint.
         self.not_before = -math.inf
         self._in_flight = 0
         self._is_draining = False

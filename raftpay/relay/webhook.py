@@ -1,8 +1,8 @@
 """Delivers events as Standard Webhooks (standardwebhooks.com): POST requests signed over their id, time and body.
 
 delivery.py calls `WebhookSender.send` with the next events, and retries after a DeliveryError. A 2xx reply confirms the
-events. After a 413, fewer events are sent, or a summary of a single one. A 410 stops the endpoint until an operator
-resumes it. Any other reply is a failure.
+events. After a 413 without Retry-After, fewer events are sent, or a summary of a single one. A 410 stops the endpoint
+until an operator resumes it. Any other reply is a failure.
 """
 
 import base64
