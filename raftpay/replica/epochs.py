@@ -9,7 +9,7 @@ The state machine passes every log payload to `advance`. The first byte tells th
 | payload | effect |
 | --- | --- |
 | a command | It is carried out if the ledger is open. |
-| an `EpochChange` | It replaces the epoch, for example to open the ledger, and carries a command too. |
+| an `EpochChange` | If the epoch is still its `before`, it replaces the epoch, and its command is carried out. |
 | a *followed* entry, which a standby copied from its primary's log | It is carried out although the ledger is closed. |
 
 A standby's `Epoch.origin` is its primary's epoch, and `Epoch.index` is the last entry that it has copied.

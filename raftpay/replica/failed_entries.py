@@ -37,9 +37,9 @@ _RELEASED_KINDS: Final[dict[type, str]] = {AuditEvent: "Act", ReplaySteps: "Repl
 
 
 class LoggedEvent(Struct, frozen=True):
-    # An *event* here is one item of a request, such as a transfer or an account. `index` is that of its log entry.
     """Summarizes one event in a log entry without applying it. `by` is the caller, and `amount` is in minor units."""
 
+    # The index of the event's log entry. An *event* here is one item of a request, such as a transfer or an account.
     index: int
     by: str
     kind: str

@@ -3,7 +3,7 @@
 The file also stores the bootstrap id, the cluster's first members, and two things that help to detect lost data:
 - The *incarnation* is a random id of this data directory. Peers use it to notice that a node has a new directory, and
   so has forgotten its votes and acknowledgements.
-- The *watermarks* are the highest term and log index seen on each peer's disk. They reveal a disk that was rolled back.
+- The *watermarks* are the highest term and committed index seen on each peer's disk. They reveal a rolled-back disk.
 
 The file is always replaced as a whole, and is saved before any message of a new term is sent. An unreadable file is an
 error and never means "no vote", or the node could vote twice in a term. The file may be missing only while the journal

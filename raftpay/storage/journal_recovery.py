@@ -16,8 +16,8 @@ or wrong. The *superblock* is the journal's file of metadata, and its *mirror* i
 4. The superblock also has the term of its last synced entry. If the journal has another term there, it is an older
    version, from before a truncation.
 
-For example, entry 8 has a wrong crc and ends in zeros. If the journal is known to be synced up to entry 7, entry 8 is a
-torn tail and is erased. If it is known to be synced up to entry 8 or further, opening raises CorruptionError.
+For example, entry 8 has a wrong crc and ends in zeros. If the journal is known to be synced only up to entry 7, entry 8
+is a torn tail and is erased. If it is known to be synced up to entry 8 or further, opening raises CorruptionError.
 
 No entry is acknowledged before the superblock's mirror durably records it, so a torn tail has no acknowledged entry.
 """

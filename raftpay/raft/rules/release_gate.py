@@ -25,7 +25,7 @@ class ReleaseGate:
         self._state = state
         self._now = state.now
         # The backup has confirmed the entries up to this index since this node became leader. It is 0 if the backup
-        # has confirmed none, if the backup is not synchronous, and on a follower.
+        # has confirmed none, and on a follower. It keeps its value if the backup stops being synchronous.
         self.released_index = 0
         # Some node is known to have applied the entries up to this index.
         self._applied_elsewhere_index = 0
