@@ -193,7 +193,7 @@ def _parse_read_only(connection: "DuckDBPyConnection", query: str) -> dict[str, 
 
 
 def _answer(connection: "DuckDBPyConnection", query: str, files: Sequence[str]) -> SqlResult:
-    """Run the query and return its result. `files` are the segments' files, by which an error is told to be damage."""
+    """Run the query and return its result. An error that names one of the segment `files` counts as damage."""
     duckdb_error = import_module("duckdb").Error
     relation = connection.sql(query)
     zoned = [str(kind) == "TIMESTAMP WITH TIME ZONE" for kind in relation.types]

@@ -42,7 +42,7 @@ def setting_of(code: str, decimals: int) -> SetSetting:
         raise AmountError(f"found {code!r}, expected 1 to 12 of A-Z 0-9 . _ -")
     if code in FIXED:
         raise AmountError(f"ISO 4217 fixes the decimals of {code}: for a finer unit use another code, such as {code}.6")
-    # `expected=b""` makes the ledger refuse the change if the setting exists already.
+    # `expected=b""` makes the ledger refuse the change if the setting already has another value.
     return SetSetting(UNIT_SETTINGS + code, b"%d" % decimals, expected=b"")
 
 

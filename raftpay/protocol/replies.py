@@ -37,7 +37,7 @@ class MemberInfo(Struct, frozen=True):
     is_voter: bool
     connected: bool
     # The member's log is known to match the leader's up to this index. Only the leader knows that of other members, so
-    # another node reports None for them.
+    # another node reports None for them. For itself, any node reports the last index of its own log.
     match_index: int | None
     zone: str = ""
     is_spare: bool = False

@@ -52,7 +52,7 @@ from raftpay.storage.overlay import file_in_memory
 # looking up this many in the B-trees.
 _SIFTED_PER_SLICE: Final = 4096
 _FOUND_PER_SLICE: Final = 128
-# At least this many ids are sorted by hash before they are sifted.
+# Ids are sorted by hash before they are sifted, if there are at least this many.
 _SORTED_MIN: Final = 512
 # This many ids are tested against a run's range of ids, to see whether testing all of them is worthwhile.
 _SAMPLED: Final = 32

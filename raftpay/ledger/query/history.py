@@ -324,7 +324,7 @@ class RowHistory:
         """
         events = transfers_in(command.requests)
         targets = [id_ for id_ in map(_target_id_of, events) if id_ and not self.is_target_in_memory(id_)]
-        # A ReplaySteps request contains other requests. All their targets count, even those that are at hand.
+        # A ReplaySteps request contains other requests. All their targets count, even those that are in memory.
         steps = [step for request in command.requests if isinstance(request, ReplaySteps) for step in request.steps]
         replayed = [step.request for step in steps]
         replayed_events = transfers_in(replayed)

@@ -1,8 +1,8 @@
 """The checks of a transfer's flags and fields that do not depend on balances. transfers.py runs them first.
 
 A transfer's *kind* is the one flag that says what it does: PENDING, POST, VOID, ADJUST or REVERSAL. An ordinary payment
-has none of these. The last four kinds act on an earlier transfer, their *target*. Like every check of the rules, those
-here return CREATED if they find nothing wrong.
+has none of these. The last four kinds act on an earlier transfer, their *target*. The checks here return CREATED if
+they find nothing wrong.
 """
 
 from collections.abc import Container

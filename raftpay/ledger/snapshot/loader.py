@@ -393,11 +393,11 @@ class _SnapshotLoader:
         transfers = self._tables.transfers
         # Check in small pieces, because one call over ten million statuses would hold the GIL for a tenth of a second.
         valid_statuses = bytes(range(EXPIRED + 1))
-        parts = (pendings.statuses[first_block:last].tobytes() for first_block, last in spans(len(pendings.statuses)))
+        parts = (pendings.statuses[first:last].tobytes() for first, last in spans(len(pendings.statuses)))
         # `translate` deletes the valid statuses, so any byte that remains is invalid.
         if any(part.translate(None, valid_statuses) for part in parts):
             raise ValueError("a pending transfer of the ledger snapshot has an unknown status")
-        first_block = self._blocks[0]
+        first = self._blocks[0]
         rows = array("q")
         slots = array("q")
         for kept in self._retained:
@@ -407,9 +407,9 @@ class _SnapshotLoader:
             is_ascending = all(map(lt, pendings.slots, pendings.slots[1:]))
             is_complete = is_ascending and pendings.statuses.count(PENDING_OPEN) == self._open_count
         else:
-            is_complete = slots == array("q", pendings.open_slots(first_block.first_slot))
+            is_complete = slots == array("q", pendings.open_slots(first.first_slot))
         are_holds = (all(_are_pending(kept.cells)) for kept in self._retained)
-        are_in_order = (row < following for row, following in pairwise(chain(rows, [first_block.first])))
+        are_in_order = (row < following for row, following in pairwise(chain(rows, [first.first])))
         if not (is_complete and all(are_holds) and all(are_in_order)):
             raise ValueError("the pending transfers kept in the ledger snapshot are not those that are open")
         for kept in self._retained:

@@ -198,7 +198,10 @@ class AccountDetails:
     # ---- files
 
     def store(self, number: int) -> Generator[None, None, TableRef]:
-        """Move the full group `number` from memory to a table file, unless it is in one already. Return the file."""
+        """Move the full group `number` from memory to a table file, unless it is in one already. Return the file.
+
+        This changes no answer of the other methods that read details.
+        """
         group = self._groups[number]
         if isinstance(group, _Group):
             assert len(group.references) == self.group_accounts
