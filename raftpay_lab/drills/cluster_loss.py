@@ -5,7 +5,7 @@ destroys all disks and restores from the backup. With `--live` it destroys nothi
 backup into a temporary copy, as if that cluster had been lost at that moment.
 
 While a test cluster runs, `Payers` (load.py) pay and remember every answer. Each drill writes its measurements and
-findings into a `DrillLog` (report.py), and reports its progress through the callback `say`.
+findings into a `DrillLog` (report.py). A drill on a test cluster reports its progress through the callback `say`.
 """
 
 import shutil

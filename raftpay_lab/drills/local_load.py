@@ -84,8 +84,7 @@ class LocalLoad:
                 self._check_ledger()
             except RaftpayError as error:
                 drill_log.findings.append(DrillFinding(NOT_CHECKED, is_good=False, found=str(error)))
-                # An empty acknowledgement at the present time makes the report count the final silence as an outage
-                # too.
+                # An empty acknowledgement makes the report count the final silence as an outage too.
                 payers.acks.append(Ack(time.monotonic(), 0, 0.0))
         self._read_timeline()
         record_action(self._options.directory, "load stopped")

@@ -228,7 +228,7 @@ class DrillReport(Struct, frozen=True, kw_only=True):
 class DrillLog:
     """Collects what a drill observes while it runs. All moments come from the monotonic clock.
 
-    A field without a comment has the meaning of the `DrillReport` field of the same name.
+    Most fields without a comment are described at the `DrillReport` field of the same name.
     """
 
     drill: str

@@ -267,8 +267,7 @@ def automatic_steps(sites: DrillSites) -> list[str]:
     """Return a description of each automatic recovery step that has been taken or started so far."""
     _, arming = ArmingRecord(open_store(sites.other.target), CLUSTER_ID).read()
     logged = [f"{step.step}: {step.evidence}" for step in sites.live.leader().automatic]
-    # Multiplying a list by a bool includes it only if the bool is true. The decision is "" until the standby has
-    # decided to take over.
+    # The decision is "" until the standby has decided to take over.
     return [*logged, *[f"{SPARE} votes"] * (SPARE in sites.live.voters()), *filter(None, [arming.decision])]
 
 

@@ -1,7 +1,7 @@
 """The webhook receiver of the system and zone drills, which records transfers for a comparison with the ledger.
 
-It follows the rule of docs/develop/events.md. Each event has a `cursor`, its permanent id, and a `sequence`, its place
-in the order. An event whose cursor is known is skipped. The event "ledger.rewound" says that a recovery has lost the
+It follows docs/develop/events.md#the-rule. Each event has a `cursor`, its permanent id, and a `sequence`, its place in
+the order. An event whose cursor is known is skipped. The event "ledger.rewound" says that a recovery has lost the
 end of the ledger, so all events with a higher sequence than its own are forgotten.
 """
 

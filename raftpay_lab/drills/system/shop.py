@@ -159,7 +159,7 @@ class InterruptedHolds:
 
 
 def interrupted_holds() -> InterruptedHolds:
-    """Return the requests for four holds of one guest, each of which loses a different change in the failover."""
+    """Return the requests for four holds of one guest, each of which loses a change in the failover."""
     guest = f"{SHOP}:guest"
     total = 30_000
     lowered = 10_000

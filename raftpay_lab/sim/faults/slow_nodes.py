@@ -19,7 +19,7 @@ from raftpay_lab.sim.world.runtime import NodeLoop, SimScheduler
 KIND: Final = "sick"
 # A slow leader hands over its leadership after this time. The product's default is too long for a simulated run.
 STEP_ASIDE_S: Final = 2.0
-# Followers give up on a leader that commits nothing after STEP_ASIDE_S plus this time, as in the product's defaults.
+# Followers desert a stalled leader this many seconds later than a slow leader hands over, as in the product's defaults.
 STALL_MORE_S: Final = 2
 # A `sick` fault lasts for a time in this range.
 LASTS_S: Final = (3.0, 9.0)

@@ -142,7 +142,7 @@ class _Scatterer:
         self._snapshot_keeper = rng.choice([node for node in whole if node.last_index >= compacted_index] or whole)
 
     def strike(self) -> None:
-        """Damage up to three pieces of each disk."""
+        """Damage each disk until one to three pieces are hit, or all ways were tried. One way may hit two pieces."""
         damagers = [
             self._damage_entry,
             self._damage_entry,

@@ -29,8 +29,8 @@ from raftpay_lab.sim.world.node import leader_of
 from raftpay_lab.sim.world.sockets import ConnectedLoop
 
 CLIENTS: Final = 40
-# In a burst, goodput must stay at this fraction of the capacity. It is lower than on real nodes, because a simulated
-# command has a high fixed cost, and small writes that overtake large ones get commands of their own (group_commit.py).
+# In a burst, goodput must stay at this fraction of the capacity. A simulated command has a high fixed cost, so the
+# small writes that overtake large ones (group_commit.py) leave less goodput than on real nodes.
 GOODPUT_SHARE_MIN: Final = 0.6
 # Goodput must be normal this soon after the trouble.
 RECOVERY_S_MAX: Final = 3.0

@@ -75,7 +75,7 @@ class AdminGenerator:
             return lambda client: client.remove_access(name)
         if choice < 0.7:
             action = rng.choice([OperatorAction.FREEZE, OperatorAction.UNFREEZE])
-            # Payers never pay with the accounts whose ids begin with "x". Many of these ids do not exist.
+            # No account has such an id. The workload's unused accounts have ids such as "xt12".
             account = f"x{rng.randrange(300)}"
             return lambda client: client.operate(action, account)
         return lambda client: client.list_access()
