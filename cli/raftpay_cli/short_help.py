@@ -54,7 +54,7 @@ def common_options(context: click.Context) -> list[tuple[str, str]]:
     common = COMMON_OPTIONS.get(context.command_path.partition(" ")[2])
     rows = []
     for option in context.command.params:
-        # Skip arguments and global options. A global option is recognized by not passing its value to the command.
+        # Skip arguments, and the options that pass no value to the command: the global ones, and a drill's --operator.
         if not isinstance(option, click.Option) or not option.expose_value:
             continue
         is_common = common is None or option.required or option.opts[0] in common

@@ -262,7 +262,7 @@ class _PaymentIntake:
             return None
         run = choice.run
         earlier = choice.earlier
-        # A fully paid file gets no batches. Only legacy_api.py (`is_lenient`) sends it again, to count its lines.
+        # A fully paid file without holds gets no batches. Only legacy_api.py sends it again, to count its lines.
         if run.is_over and not self._options.is_lenient:
             return PreparedFile(CheckedBatches(Noun.PAYMENTS, self._options.report_path.parent), run)
         if is_resumed or earlier or run.listed:

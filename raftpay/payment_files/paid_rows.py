@@ -1,7 +1,8 @@
 """Makes a row that looks like a total count as a payment, if it has already been paid as one.
 
-The reader of a table leaves out the rows that are totals or may be, such as "Total Fuels 60.00". An earlier release may
-have judged such a row differently, and paid it. A user who was now told that the row was not sent would pay it again.
+The reader of a table leaves out the rows that are totals or may be, such as "Total Fuels 650" below 500 and 50. An
+earlier release may have judged such a row differently, and paid it. A user who was now told that the row was not sent
+would pay it again.
 
 So intake.py calls `mark_paid_rows` before it parses a file. The rows are looked up among the payments of the file's
 *run*, which is the ledger's record of paying this version, and among those of its earlier versions.

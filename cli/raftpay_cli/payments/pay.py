@@ -179,7 +179,7 @@ def load(settings: CliSettings, /, file: Path, **given: Any) -> int:
 def _options(settings: CliSettings, file: Path, noun: Noun, given: dict[str, Any]) -> PayOptions:
     if given["strict"] and given["skip_malformed"]:
         raise click.UsageError("--strict and --skip-malformed cannot be combined")
-    # An explicit --run "" differs from no --run: the earliest build accepted "" as a name.
+    # An explicit --run "" differs from no --run: the first build (before 0.1.0) accepted "" as a name.
     is_run_given = click.get_current_context().get_parameter_source("run") is ParameterSource.COMMANDLINE
     return PayOptions(
         path=file,

@@ -201,8 +201,8 @@ class ColumnMapping:
 def find_header(tables: Iterable[Iterable[TableRow]], options: PayOptions) -> ColumnMapping:
     """Return the best header found in any of `tables`, which are the same file split with different separators.
 
-    The first row that supplies all required columns wins. If there is none, the closest row is returned, and
-    `check_header` says what it lacks.
+    The first row that supplies all required columns wins, unless a number in the amount's column shows that it is data.
+    If there is no such row, the closest one is returned, and `check_header` says what it lacks.
     """
     form: Form = AccountForm() if options.noun is Noun.ACCOUNTS else PaymentForm("")
     _check_options(form, options)

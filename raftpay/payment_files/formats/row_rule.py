@@ -113,8 +113,8 @@ _RULE: Final = (
     (NAMELESS,           _ANY_LABEL,      ADDS_UP,      ~Place.REPEATED, Verdict.DOUBTFUL),  # Total Sales,,,1
     (NAMELESS,           _ANY_LABEL,      _ANY_SUM,     Place.LAST,      Verdict.DOUBTFUL),  # Lump sum,,,7 at the end
     (NAMELESS,           Label.LEADING,   _ANY_SUM,     Place.FRAMED,    Verdict.DOUBTFUL),  # Total Gas,,,7 at the top
-    # A row with an id or account is never skipped as a total. But it can be doubtful, because a spreadsheet may have
-    # filled those cells in for a total.
+    # A row that can be sent, and has an id or account of its own, is never skipped as a total. But it can be doubtful,
+    # because a spreadsheet may have filled those cells in for a total.
     (Names.SAME_ACCOUNT, _ANY_LABEL,      ADDS_UP,      ~Place.REPEATED, Verdict.DOUBTFUL),  # Total,firm,ann,3
     # The next example has the columns id, credit_account and amount. The two after it have id, reference and amount.
     (Names.SAME_ACCOUNT, Label.EXACT,     _ANY_SUM,     Place.LAST,      Verdict.DOUBTFUL),  # p3,Total,7 at the end
