@@ -333,14 +333,14 @@ def _lag_by_statuses(moment: ClusterMoment, leader: ObservedNode, node: Observed
     return lag if lag.behind_s > _LEDGER_BEHIND_S_MAX and lag.entries > 1 else None
 
 
-def _is_catching_up(own: Sequence[Sample], leaders: Sequence[Sample]) -> bool:
+def _is_catching_up(own: Sequence[Sample], leader: Sequence[Sample]) -> bool:
     """Return whether the node gains on the leader or fetches what it lacks, by its `own` samples and the leader's."""
     if own[-1].is_catching_up is not None:
         return any(sample.is_catching_up for sample in own)
     # An older release does not report a catch-up, so infer it: the node applied more entries than the leader committed,
     # or wrote much more than the leader. Otherwise its catch-up would fail `doctor` in a rolling upgrade.
-    gained = own[-1].applied_index - own[0].applied_index - (leaders[-1].commit_index - leaders[0].commit_index)
-    extra_bytes = sum(sample.written_bytes for sample in own) - sum(sample.written_bytes for sample in leaders)
+    gained = own[-1].applied_index - own[0].applied_index - (leader[-1].commit_index - leader[0].commit_index)
+    extra_bytes = sum(sample.written_bytes for sample in own) - sum(sample.written_bytes for sample in leader)
     return gained > 0 or extra_bytes > _FETCHING_BYTES_S * GRACE_S
 
 

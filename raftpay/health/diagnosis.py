@@ -5,7 +5,7 @@
 `diagnose_past` and `past_findings` can run the same rules for earlier times.
 
 An *absence* is a finding about a missing node or leader. For its first seconds, the *grace period*, it is only listed
-as pending. A finding whose `effect` is STOPPED means that payments have stopped.
+as pending, unless a majority is down. A finding whose `effect` is STOPPED means that payments have stopped.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

@@ -3,6 +3,7 @@
 With a synchronous backup, a committed entry is applied and acknowledged only once the backup target has it too. The
 mode is a setting in the ledger, which the leader switches on with a log entry (synchronous_backup.py). Payments are
 refused until it has done so, and while the target does not take the log. lifecycle.py asks this module about both.
+While a member's release is too old for the mode, payments go on with an asynchronous backup.
 """
 
 from typing import Final

@@ -113,9 +113,8 @@ class Quotas:
             legs = [event] if isinstance(event, Transfer) else event.legs
             hold_count = sum(1 for leg in legs if leg.flags & PENDING and not leg.flags & CLOSING)
             if hold_count:
-                hold_count_by_id[event.id] = max(
-                    hold_count, hold_count_by_id.get(event.id, 0)
-                )  # Only one event with this id can succeed.
+                # Only one event with this id can succeed.
+                hold_count_by_id[event.id] = max(hold_count, hold_count_by_id.get(event.id, 0))
         hold_ids = list(hold_count_by_id)
         # An id that is already taken is a retry or will be refused, so it adds no hold.
         for first in range(0, len(hold_ids), ROWS_PER_SLICE):
