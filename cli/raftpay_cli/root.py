@@ -218,6 +218,7 @@ def main() -> NoReturn:
     """Run the console script `raftpay`, and exit with the command's exit code."""
     # Run the garbage collector less often, because imports and batches create many objects but few cycles.
     gc.set_threshold(20_000, 3, 3)
+    # Replace stdout and stderr by streams that never raise. `run` asks afterwards whether a write has failed.
     secure()
     try:
         os.close(os.open(os.ctermid(), os.O_RDONLY | os.O_NONBLOCK))

@@ -304,6 +304,7 @@ def choose_clusters(statuses: Mapping[str, NodeStatus]) -> list[list[str]]:
             continue
         if status.founding_id == main.founding_id or _may_take_over(status, main):
             clusters.setdefault(status.founding_id, []).append(address)
+        # A cluster that `is_past` is no rival: it is closed or replaced, or is the standby of a replaced cluster.
         elif status.leads and not known.is_past(nodes[address]):
             raise ConfigError(
                 f"there are two ledgers: one at {clusters[main.founding_id][0]}, another at {address}. "
@@ -322,6 +323,7 @@ def try_status(address: str, certificate: Path | None) -> NodeStatus | None:
 
 def _may_take_over(other: NodeStatus, main: NodeStatus) -> bool:
     """Return whether two nodes' clusters serve one ledger: one is the other's standby, or both follow one primary."""
+    # Only a standby has `following`. Its `origin_id` is the bootstrap id of the cluster that it was restored from.
     if other.following is not None:
         return other.epoch.origin_id in (main.founding_id, main.epoch.origin_id)
     return main.following is not None and main.epoch.origin_id == other.founding_id

@@ -34,6 +34,7 @@ def back_up(
     """
     source, path = _choose_source(view, in_file, node)
     peers = {member.name: member.peer for member in (view.members.members if view.members else ())}
+    # `_read_applied_state` repeats these two checks for each attempt. Here they come before the target is opened.
     if problem := wait_for(_catch_up_problem, source.address, deadline_s=deadline_s, certificate=certificate):
         raise NotCommitted(f"{source.name} ({source.address}): {problem}. No backup was made")
     if (status := probe(source.address, certificate=certificate)) is not None:
@@ -77,6 +78,7 @@ def _fitness(node: SurveyedNode) -> tuple[bool, bool, int, str]:
     """Return a sort key that prefers a node with all history, then a follower, then the most applied entries."""
     status = node.status
     assert status is not None, "only running nodes are compared"
+    # `history` is the progress of fetching sealed history, and None if the node has all of it.
     return status.history is None, status.role != "leader", status.applied_index, node.name
 
 
@@ -93,6 +95,7 @@ def _read_applied_state(
         status = probe(node.address, certificate=certificate)
         if digest is not None and status is not None:
             _check_is_no_copy(status)
+            # A standby is unopened, and so is a restored cluster before `raftpay open`.
             is_unopened = not status.epoch.is_open and not status.epoch.is_ended
             return AppliedState(status.founding_id, digest.index, digest.digest, peers, is_unopened, status.ledger_time)
         problem = "it stopped answering"

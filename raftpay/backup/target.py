@@ -111,6 +111,8 @@ class BackupTarget:
             # The key file may have changed since `open` read it, and only the key that was checked may write.
             backups.objects.keys = checked.objects.keys
             self._may_write = True
+        # In a bucket, put an end marker into each of this cluster's folders, so that a listing that ends early is
+        # noticed (stores/bucket.py). Only the first call costs requests.
         backups.mark_ends(self.cluster_id, self.replica.raft.bootstrap_id)
         return backups
 
@@ -123,6 +125,7 @@ class BackupTarget:
             self.open_to_write()
 
     def trust(self) -> TrustRecord:
+        # This record names the CAs that the cluster trusts, so that a standby can compare them with its own.
         return TrustRecord(self.open().store, self.cluster_id, self.replica.raft.bootstrap_id)
 
     def log(self) -> BackupLog:
@@ -151,6 +154,7 @@ class BackupTarget:
         samples = []
         if not is_tail:
             samples = [(index, digest) for index, digest in self.replica.machine.samples if first <= index <= last]
+        # This is the hash of the log up to the previous entry, which chains the block to the one before it.
         before = link_at(self.replica.journal, first - 1)
         self._clock_correction_ns = self.time_ns() - self.environment.clock_ns()
         return lambda: self.open_to_write().put_entries(

@@ -57,6 +57,7 @@ def try_open_derived(disk: Disk, name: str) -> DiskFile | None:
     try:
         return disk.open(name) if disk.exists(name) else None
     except StorageError as error:
+        # These errors concern this one file. Others, such as a lack of file descriptors, do not call for a rebuild.
         if getattr(error.__cause__, "errno", None) in (errno.EACCES, errno.EIO, errno.EISDIR, errno.ELOOP):
             return None
         raise

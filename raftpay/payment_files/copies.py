@@ -116,6 +116,7 @@ class CopySearch:
             # counts at any age here, and even if a corrected copy has settled it.
             runs = [run for run in await self._register.runs_with_marks(self._marks) if not run.done_at]
         files = []
+        # If a file of this name was once found to be a copy, `runs_copied_by_name` returns the run that it copied.
         for run in _comparable(await self._register.runs_copied_by_name() + runs, own):
             theirs = await self._files.sketch_of(run)
             if not sketch.repeats(theirs):
@@ -173,6 +174,7 @@ class CopySearch:
 
 def _comparable(runs: Iterable[FileRun], own: FileRun) -> list[FileRun]:
     """Return the runs of other files without ids. If `own` has a --run name, only the runs of that name count."""
+    # The runs of all versions of one file have the same `family`.
     others = [run for run in runs if run.family != own.family]
     without_ids = [run for run in others if not run.has_ids]
     if not own.name:

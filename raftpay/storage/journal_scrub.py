@@ -58,6 +58,8 @@ def check_segment(expected: ExpectedSegment, open_file: OpenFile, damage: Segmen
     """Read a segment, and record what is wrong in `damage`. Raises StorageError if it cannot be opened."""
     file = open_file(expected.name)
     try:
+        # This object only reads, so `is_name_durable`, which tells a sync whether to fsync the folder, has no effect.
+        # Its `size` is the length of the file, including the preallocated space after the last entry.
         segment = JournalSegment(file, expected.header, expected.salt, is_name_durable=True)
         segment.offsets = expected.offsets
         segment.terms = expected.terms

@@ -53,7 +53,7 @@ class LiveVerifier:
         if view.leader is None:
             raise NotCommitted("the cluster has no leader, so its ledger cannot be checked now")
         leader = NodeReader(view.member_addresses[view.leader.name], target.certificate, "linearizable")
-        # Check only up to the first transfer that has no answer yet.
+        # Check only up to the first transfer that has no answer yet. `open` lists the numbers of such transfers.
         answered_count = min([payers.sent, *payers.open(self._checked_count)])
         accounts = leader.accounts(payers.accounts)
         tally = deepcopy(self._tally).check_transfers(leader, payers, range(self._checked_count, answered_count))
@@ -124,6 +124,7 @@ class DashboardLoad(Payers):
 
     def __init__(self, addresses: Iterable[str]) -> None:
         name = f"load-{secrets.token_hex(3)}"
+        # `acks` has a record for each answered call. This class reads only the latest, so `acks_max` is 1.
         super().__init__(addresses, name=name, currency=_CURRENCY, per_s=PER_S, tasks=_PAYERS, batch=1, acks_max=1)
         self._schedule.end_s = time.monotonic() + LOAD_S_MAX
         # For each half second of the monotonic clock, the number of payments answered and their longest wait.

@@ -46,6 +46,7 @@ def site_manifests(config: ClusterConfig, site: KubernetesSite) -> dict[str, str
     # now, and so would let a drain stop a second node.
     budget: Values = {"unavailable_max": None, "available_min": len(config.nodes) - 1}
     nodes = [render("node", common | _node(node, site)) for node in config.nodes.values()]
+    # "operator" has the service account, and the template of the pod in which raftpay.sh runs a command.
     files = {"nodes": [render("nodes", {**ports, **budget}), *nodes], "operator": [render("operator", common)]}
     relay_metrics_port = ports["metrics_port"] + 1
     for kind, zones, port in (
@@ -65,6 +66,7 @@ def site_manifests(config: ClusterConfig, site: KubernetesSite) -> dict[str, str
 
 def _ports(node: NodeConfig) -> dict[str, int]:
     addresses = {"peer_port": node.peer, "client_port": node.client, "metrics_port": node.metrics}
+    # Only the metrics address can be missing.
     return {name: split_address(address)[1] if address else METRICS_PORT for name, address in addresses.items()}
 
 
@@ -90,6 +92,7 @@ def _deployment(kind: str, name: str, zone: str, site: KubernetesSite) -> Values
         "labels": {"app": f"raftpay-{kind}", _NAME_LABEL: name},
         "affinity": affinity if zone else None,
         "secret": secret_name(kind, name),
+        # The gateway's template takes the nodes' CA from this Secret. Only the manual's example uses a separate one.
         "ca_secret": secret_name(kind, name),
     }
 

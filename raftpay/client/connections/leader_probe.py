@@ -9,6 +9,8 @@
 2. The node that the client takes for the leader turns out to be a follower. It can answer linearizable lookups, but
    only after asking the leader. So the client switches once the leader itself has answered a handshake. No call waits
    for that, so a client that cannot reach the leader loses nothing.
+
+A handshake's reply is a `Welcome`. Its `is_ready` says that the node leads and serves requests.
 """
 
 import asyncio
@@ -119,6 +121,7 @@ class LeaderProbe:
         elif leader is None or not _has_taken_over(leader, silent.welcome, self._chooser.known.clusters):
             silence.penalties[address] += _NO_LEADER_PENALTY
         elif silent.is_open and not self._router.is_pinned_follower(silent.address):
+            # The router treats this like a redirect from the silent node.
             self._router.accept_leader_hint(leader_address, by=silent.address)
             silent.abort(f"it is silent, and {leader_address} leads now")
 

@@ -121,6 +121,8 @@ def with_checksums(records: Numbers, salt: int) -> memoryview:
 
 def put_checksums(records: Numbers, salt: int) -> None:
     """Set the last word of each record to a weighted sum of its other words and of its number plus `salt`."""
+    # ODD is an odd 64-bit constant, so its powers are odd too. The sum wraps around at 64 bits, and its upper half is
+    # the checksum.
     factors = np.array([pow(ODD, power + 2, 2**64) for power in range(records.shape[1] - 1)], np.uint64)
     for first in range(0, len(records), PIECE_ROWS):
         piece = records[first : first + PIECE_ROWS]

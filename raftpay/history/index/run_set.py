@@ -254,6 +254,7 @@ class RunSet(ABC):
             and len(span) == merged_segments
             and all(len(run.segments) == input_segments and run.name not in self.damaged for run in group)
             and span.stop + self.unmerged <= self.segments
+            # A file indexes the rows and refused ids from position `base` to `end`, and stores positions in 32 bits.
             and group[-1].head.end - group[0].head.base <= ORDINALS_MAX
             and span not in self._deferred
         )

@@ -170,6 +170,7 @@ class RowJudge:
     def _is_skipped(self, line: int, note: Note) -> bool:
         """Return whether a note may be skipped. A footnote may be skipped only below the last payment."""
         has_room = len(self._verdicts.notes) < _SKIPPED_ROWS_MAX
+        # A MARKED note is a repeated header, or a comment that begins with #.
         return has_room and (note is Note.MARKED or line > self._survey.last_payable_line)
 
     def _add_payment(self, cells: list[str], *, is_suspect: bool = False) -> None:
@@ -181,6 +182,7 @@ class RowJudge:
             self._has_malformed_amount = True
         account = cell_at(cells, self._account_at)
         self._sums.add_payment(amount or Decimal(), currency, account)
+        # A suspect may be a total, so the watch for wrong totals takes it for the end of a section of payments.
         if is_suspect:
             self._watch.end_section()
         else:
@@ -223,6 +225,8 @@ class RowJudge:
         self._verdicts.doubtful[row.line] = _describe_doubt(look, facts)
         if may_prove_a_total(facts):
             self._unproved[row.line] = total
+        # ALL_CURRENCIES is "", so a row that was compared with all currencies is counted in the currency of its own
+        # cell or of --set.
         currency = currency or self._currency(row.fields)
         self._sums.add_doubtful(self._amounts.try_value(look.amount, currency) or stated[0], currency)
 
@@ -284,6 +288,8 @@ class RowJudge:
             return Place.LAST if line > self._survey.last_payable_line else Place.OTHER
         # The table is checked if it ends in a total, which would reveal a subtotal that was taken for a payment.
         is_checked = self._survey.last_amount_line > self._survey.last_payable_line and not self._has_malformed_amount
+        # "Total Sales" may be a subtotal or a firm. The table is *framed* if its first or last payable row is worded
+        # like that, and row_rule.py is then stricter with all such rows.
         if look.is_total_or_firm and self._survey.is_framed and not is_checked:
             return Place.FRAMED
         if look.stem in self._paid_labels:

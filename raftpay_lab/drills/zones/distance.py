@@ -36,6 +36,7 @@ def measure_distance(placement: Placement, turns: int) -> DistanceCost:
     callers_per_s: dict[bool, list[float]] = {False: [], True: []}
     lateness_s = []
     for is_delayed in (False, True) * turns:
+        # Wait until every process has caught up, and have a node of the main zone lead.
         placement.settle()
         placement.links.switch(is_delayed=is_delayed)
         single_ms[is_delayed].append(_run_bench_load(place, "single").latency_ms.p50 or 0.0)

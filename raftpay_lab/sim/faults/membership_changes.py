@@ -129,6 +129,7 @@ class MembershipChanger:
             node.start()
             # In a run with a spare, the new node often takes the place of a member. "" means that it replaces none.
             replaced_name = rng.choice(list(present)) if layout.spares and rng.random() < 0.7 else ""
+            # The first two arguments are the node's addresses for peers and for clients.
             new = new_member(
                 f"{node.name}:1",
                 client_address(node.name),
@@ -172,6 +173,7 @@ class MembershipChanger:
 
 def _after_replacements(members: Members) -> list[Members]:
     """Return every membership that can follow from `members` while any spare replaces any voter."""
+    # A spare's incarnation is 0 until it has connected to the leader.
     pairs = [
         (old, new)
         for old in intended_voters(members)
@@ -193,4 +195,6 @@ def _knows_a_leader(member: SimNode) -> bool:
 
 
 def _may_come_to_vote(member: Member) -> bool:
+    # A learner is promoted once it has caught up, and so is a spare that replaces a member at an operator's request.
+    # `_after_replacements` covers the other spares.
     return member.is_voter or not member.is_spare or bool(member.replaces)

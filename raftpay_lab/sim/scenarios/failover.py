@@ -67,6 +67,8 @@ DISASTER_S: Final = (2.0, 3.0)
 PEACEFUL: Final = 0.7
 # In those runs, the time without faults lasts from the latest possible disaster until this simulated time.
 WAITED_S: Final = 13.0
+# After the primary's lease has ended, a standby waits a few more seconds for the primary to close its ledger. This is
+# the time allowed for that.
 CLOSING_S: Final = 4.0
 # Faults that are to follow an armed standby's decision to promote itself are planned from this placeholder time on,
 # which no run reaches. They are moved to the real time of the decision once that is known.
@@ -150,6 +152,7 @@ class SimStandby:
             else 0.0
         )
         waits_s += 3 * QUIET_PERIOD_S * scenario.is_armed
+        # `has_lost` says that the store has lost an object, so a standby may have to be replaced by a restore.
         if self.is_used and (self.is_restored or self._backup.has_lost or self._advised_s is not None):
             return waits_s + WAIT_TIMEOUT_S + SILENCE_S + lease_s
         return waits_s
@@ -213,6 +216,7 @@ class SimStandby:
             self._schedule.after(RETRY_S if not self._backup.has_lost else 5 * RETRY_S, self._fill)
             return
         self.cluster = cluster
+        # The store may now fail at random again, unless the run has no such failures (a `healthy_weight` of 0).
         self._backup.route.is_sound = self._is_over or not self._scenario.healthy_weight
         self._client_history.has_lost_writes = self._client_history.has_lost_writes or self.is_restored
         cluster.start()
@@ -303,6 +307,7 @@ class SimStandby:
     def _strike(self) -> None:
         """Start the disaster or the planned switchover, as soon as the successor is ready for it."""
         is_ready = self._backup.shipped_index > BOOTSTRAP_INDEX if self.is_restored else self.cluster is not None
+        # `promised_max` is 0 until a node has applied an entry while the backup was synchronous.
         is_not_yet_synchronous = (
             self._scenario.is_synchronous and not self._first.world.invariants.synchronous.promised_max
         )
@@ -433,6 +438,8 @@ class SimStandby:
             return []
         processes = [member.process for member in self._first.present()]
         running = [process for process in processes if process is not None and process.is_open]
+        # With a synchronous backup, a replaced primary may never apply the entry that closes its ledger. So ask its
+        # leaders for their state instead. A leader without data (`is_empty`) does not know the real one.
         if self.freezes_first:
             leaders = [node.node.service.lifecycle for node in running if node.raft.role == LEADER]
             is_open = any(node.state is not LedgerState.CLOSED and not node.is_empty for node in leaders)

@@ -77,6 +77,7 @@ def fleet_settings(seed: int) -> SimSettings:
     drawn = SimSettings.draw(random.Random(seed), ScrubConfig(), first_number=0)
     journal = replace(JOURNAL_OPTIONS, segment_bytes=1 << 20)
     replica = replace(drawn.replica, journal=journal, snapshots=SnapshotOptions(), sizes=UNSEALED)
+    # 0.05 is the product's heartbeat interval in seconds.
     return SimSettings(0.05, replica, CommitConfig(command_events_max=128), LimitsConfig())
 
 
@@ -185,6 +186,7 @@ class FleetRun:
     def _client(self) -> AsyncClient:
         addresses = [*map(client_address, self._world.names)]
         client = AsyncClient(addresses)
+        # The client's own router has an unseeded random generator, with which a run could not be repeated.
         client._router = Router(addresses, self._rng)
         return client
 

@@ -55,6 +55,8 @@ class AllDisksFull:
 
     def _fill(self, member: SimNode) -> None:
         """Keep shrinking the disk's capacity to the space in use. Once `_has_space` is set, leave it large and stop."""
+        # The capacity is raised first, because `free_bytes` is never negative. The subtraction then leaves exactly the
+        # space in use.
         member.disk.capacity_bytes = PLENTY_BYTES
         if not self._has_space:
             member.disk.capacity_bytes -= member.disk.free_bytes()
@@ -62,6 +64,7 @@ class AllDisksFull:
 
     def _kill(self, member: SimNode) -> None:
         """Kill a node, delete some of its index files (`.run`), and take away the space that this frees."""
+        # This keeps the node down until `switch_on` is called.
         member.is_off = True
         member.end(why="killed, all disks are full")
         for name in member.disk.list(DERIVED_FOLDER):
