@@ -59,6 +59,7 @@ def data_directory(view: ClusterSurvey, in_file: Mapping[str, Path], node: str |
     node that still fetches history comes last, and a removed one is read only if `node` names it. Raises ConfigError if
     there is no such node, or no directory on this machine.
     """
+    # `in_file` has the directories that the cluster file names. A running node reports its own, which wins.
     members = view.data_directories(in_file)
     known = members if node is None else {**in_file, **members}
     if node is not None and node not in known:
@@ -146,11 +147,13 @@ def known_history(
     """
     cluster_id, _ = read_identity(path)
     check_complete(RealDisk(path), path, READER_ADVICE)
+    # `forked_peers` lists the peers whose logs this node has found to differ from its own. That is a *fork*.
     # After a fork, no leader can say what was acknowledged, and the operator compares the sides to find a stray copy.
     # So no entry is held back for the backup: without its last payments, this side could be taken for that copy.
     reads_all = committed_index is None and bool(forked_peers(path, cluster_id))
     # A running node may change its files during a replay, so a replay that reports problems is tried again.
     for _ in range(_TRIES_MAX):
+        # `is_thorough=False` skips opening and comparing the files of old segments.
         replayed = replay(
             path,
             cluster_id,

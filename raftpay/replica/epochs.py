@@ -145,6 +145,7 @@ class Epoch(Struct, frozen=True, array_like=True):
                 return None
             times.append(epoch.time)
             epoch = epoch.origin
+        # A later recovery may have gone back further than an earlier one, so the earliest time counts.
         return min(times)
 
 

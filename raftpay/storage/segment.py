@@ -79,6 +79,7 @@ class JournalSegment:
     @property
     def has_short_entries(self) -> bool:
         """Return whether the average entry is under 64 KiB. Only then is zero-filling the next segment worthwhile."""
+        # Filling a file with zeros speeds up its later fsyncs, which pays only if there are many small ones.
         return self.end < _SHORT_ENTRY_BYTES * len(self.offsets)
 
     def offset_of(self, index: int) -> int:

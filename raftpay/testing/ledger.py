@@ -119,6 +119,7 @@ class InMemoryLedger:
         elif operation is Operations.clock:
             call.answer(ledger_clock(self._ledger, self._now_ns()))
         elif operation is Operations.wait_for_backup:
+            # A node answers with a log index once its backup has every acknowledged write. Here nothing is awaited.
             call.answer(self._command_count)
         elif operation is Operations.greet:
             call.answer(Welcome(standing=LedgerState.LIVE.value, roles=tuple(role.value for role in Role)))

@@ -50,7 +50,7 @@ def raise_file_limit() -> int:
 
 def unauthenticated_max(wanted: int) -> int:
     """Return how many unauthenticated connections of one kind to allow: `wanted`, or fewer if descriptors are few."""
-    # `getrlimit` returns the soft limit and the hard limit.
+    # This reads the hard limit. A node raises its soft limit to that when it starts, if it can (`raise_file_limit`).
     return min(wanted, _number(resource.getrlimit(resource.RLIMIT_NOFILE)[1]) // _UNAUTHENTICATED_DIVISOR)
 
 

@@ -109,6 +109,7 @@ def soak(like: SimPlan, *, seconds: float, jobs: int, report: Callable[[str], No
     """Run seeds from `like.seed` upwards in `jobs` child processes for `seconds`. Report any crash to `report`."""
     children = []
     for job_number in range(jobs):
+        # Python's -P keeps the current folder out of the child's import path. Each child takes every `jobs`-th seed.
         command = [
             *(
                 sys.executable,

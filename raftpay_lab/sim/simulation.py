@@ -225,6 +225,7 @@ class Simulation:
         """Return the settings, adjusted to what this run's scenarios need."""
         if self.plan.damages_everywhere:
             settings = damage_everywhere.settings_for(settings, self.plan.seed)
+        # A lazy restore leaves the sealed history in the backup, so some must have been sealed before the failover.
         if scenario is not None and scenario.is_lazy:
             settings = settings.with_short_segments()
         if self.lasting is not None and self.lasting.target_latency_s:
@@ -250,11 +251,13 @@ class Simulation:
         if "clock" in run.kinds:
             clocks.begin(self._rng, run.seed, self.members)
             for member in self.members:
+                # Each process's monotonic clock then runs up to 3% fast or slow.
                 member.clock_drift = 0.03
         kinds = [kind for kind in run.kinds if kind in KINDS]
         self.planned = draw_fault_plan(self._fault_rng, kinds, first_s=first_s, last_s=FAULTS_MAX_S)
         self.standby.draw_faults(run.kinds, number=len(self.planned), last_s=FAULTS_MAX_S)
         self.planned += spares.outages(run.seed, self.cluster.world.layout, run.kinds, first_s=first_s)
+        # With the sizes of SEALED, a run seals several segments, so a wiped node has history to fetch.
         if "wipe" in run.kinds and self.cluster.world.settings.replica.sizes.segment_entries == SEALED.segment_entries:
             self.planned += draw_refills(run.seed, first_s=first_s)
         if run.only is not None:
@@ -293,11 +296,13 @@ class Simulation:
         self.standby.begin(self.workload)
         self.trials.begin()
         self.backup_health.begin()
+        # `wires` has the profiles of the slow links, and is empty on a fast network.
         if self.network.wires:
             self._check_calm_start()
 
     def _check_calm_start(self) -> None:
         """Run until the first fault, and check that slow links alone never depose an established leader."""
+        # Both waits end at the simulated time CALM_S at the latest. The first ends once all nodes agree on a leader.
         running = {member.name: member for member in self.members if member.process is not None}
         self._pass_time(
             network.CALM_S,
@@ -315,6 +320,7 @@ class Simulation:
                 raise self.trace.violated(
                     "no needless election", f"{name} leads in term {term}, and no fault has struck"
                 )
+        # So far, sending an entry has taken about an election timeout. Now the links get their normal bandwidth.
         self.network.is_narrow = False
 
     @property
@@ -341,6 +347,8 @@ class Simulation:
 
     def _pass_time(self, end_s: float, is_over: Callable[[], bool]) -> None:
         """Run until the simulated time `end_s`, or until `is_over()` is true. Raises the first violation, if any."""
+        # The backup's parallel requests run one by one on this thread, so that the run is repeatable. Their simulated
+        # time is counted as if threads shared them.
         with sequential_mode(self.backup.request_clock.map_in_parallel):
             self.schedule.run_until(end_s, lambda: self.trace.violation is not None or is_over())
         if self.trace.violation is not None:
@@ -392,6 +400,7 @@ class Simulation:
     def _recover(self) -> None:
         """Check that all requests are answered, all nodes catch up, and a new write succeeds."""
         self.stopped_s = self.schedule.now_s
+        # The history segments that nodes fetch are normally delayed, but not while the recovery's deadline runs.
         self.cluster.world.history_supply.is_slow = False
         end_s = self.stopped_s + RECOVERY_S + self.standby.waits_s
         self._pass_time(end_s, lambda: self.workload.is_done)

@@ -51,6 +51,7 @@ def found(settings: CliSettings) -> int:
         _warn_of_earlier_ledgers(settings, config.backup)
     if tokens:
         try:
+            # With these addresses, the client accepts only nodes of this cluster file's cluster.
             addresses = BoundAddresses(
                 [*given_addresses, *config.client_addresses], cluster_id=config.cluster_id, path=config.path
             )
@@ -109,6 +110,7 @@ def _earlier_ledgers(settings: CliSettings, backup: BackupConfig) -> list[str]:
     # Without credentials, the S3 client would search for a cloud's metadata service.
     if backup.target.startswith("s3:") and not any(name.startswith(_S3_CREDENTIALS) for name in os.environ):
         raise ConfigError("no variable here has credentials for S3")
+    # `is_whole=False` loads only each ledger's latest state, so the cost does not grow with the backup's age.
     histories = open_backups(backup.target, backup.key).histories(settings.cluster().cluster_id, is_whole=False)
     new_ids = {node.status.founding_id for node in settings.view(timeout_s=TIMEOUT_S).nodes if node.status is not None}
     return list(other_ledger_warnings(histories, new_ids))

@@ -93,6 +93,7 @@ def export(
     if url is not None:
         source_context = _open_backup(settings, url, identity, founding)
     elif data is not None:
+        # Without a leader's status, the source trusts only the commit index that the directory has stored.
         source_context = node_source(data, None)
     else:
         view = settings.view(timeout_s=LONG_TIMEOUT_S)
@@ -153,6 +154,7 @@ def _open_backup(
     """Open the backup at `url` for export. If several clusters back up there, --config or --founding must pick one."""
     backups = open_backups(url, identity)
     bootstrap_id = None if founding is None else parse_bootstrap_id(founding)
+    # `is_whole=False` loads only what is needed to rebuild each cluster's latest state.
     histories = backups.histories(is_whole=False)
     cluster_ids = sorted({history.cluster_id for history in histories if bootstrap_id in (None, history.bootstrap_id)})
     if not cluster_ids:

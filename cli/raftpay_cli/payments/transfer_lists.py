@@ -6,6 +6,8 @@ that have a given reference or metadata.
 A hold that was adjusted or partly captured has several rows in the ledger: later rows release it and continue it
 (`is_successor`), and `hold_id` links them to the original hold. `history` shows each of these rows, while the table of
 `search` shows a hold once, in its current state.
+
+A client that is opened with `follows_switch` also finds a standby that has taken over, if --address lists it.
 """
 
 from collections.abc import Iterator
@@ -270,6 +272,8 @@ def _step_kind(record: TransferRecord) -> str:
     """Say what a transfer does, such as "post of h1" or "pending, 5.00 EUR remaining". A plain payment gives ""."""
     if record.flags & TransferFlag.ADJUST:
         return f"adjusts {record.hold_id} to {format_money(record.hold_total, record.currency)}"
+    # The target of a post or a void is a row of a hold, and `hold_id` then names that hold. The target of a reversal is
+    # a payment, so its `hold_id` is empty.
     if record.target_id:
         if not record.hold_id:
             kind = "reversal"

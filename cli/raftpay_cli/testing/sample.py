@@ -31,6 +31,7 @@ def sample(settings: CliSettings, folder: Path, accounts: int, payments: int, se
     raftpay pay town/payments.csv --workers 2
     """
     written = write_sample(folder, SampleOptions(accounts, payments, seed, flawed, is_iso=iso))
+    # From here on the command exits with 0, even if printing fails. In that case this sentence goes to stderr.
     settings.mark_done(f"The files are in {folder}.")
     value = {"accounts": str(written.accounts), "payments": str(written.payments), "seed": seed}
     emit(

@@ -197,6 +197,7 @@ class Driver:
         is_bug = not isinstance(error, RaftError | StorageError)
         logger.critical("raft stops error=%s", error, exc_info=is_bug)
         resolve(self.failure, error)
+        # This fails every pending proposal with LeadershipLostError, because its outcome is unknown.
         self._engine.applier.abandon()
         self._has_stopped = True
         self._wakeup.set()

@@ -95,7 +95,7 @@ class WriteDeadlines:
         now_s = self._loop.time()
         for batch in self._proposer.in_flight.values():
             if not batch:
-                continue
+                continue  # A command that only expires holds has no writes.
             deadline_s = self._deadline_s(batch[0])
             # The first comparison usually spares the call of `_extra_s`.
             if now_s > deadline_s and now_s > deadline_s + self._extra_s():

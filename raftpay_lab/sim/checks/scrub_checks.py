@@ -79,6 +79,7 @@ class WatchedScrubbing(Scrubber):
         self._found: dict[str, tuple[int, bytes | None]] = {}
         # The disk's fault count (`strikes`) when the scrubber started on a file, and whether that file was damaged.
         self._state_before_read = (0, False)
+        # A SpillDisk keeps derived files in memory while the disk is full. `_note_found` allows for their loss.
         self._sim_disk.has_spilled |= isinstance(self._disk, SpillDisk)
 
     @property
@@ -123,6 +124,8 @@ class WatchedScrubbing(Scrubber):
         number = segment_number(name.rpartition("/")[2])
         if number is not None:
             self._check_segment(name, number)
+        # Files in the snapshots' FOLDER are not compared. Nor is a file whose correct content the disk does not know,
+        # as after a power cut during its repair.
         elif not name.startswith(FOLDER) and original is not None and disk.undamaged_bytes(name) is not None:
             self._check_same(name, original)
 
@@ -138,6 +141,7 @@ class WatchedScrubbing(Scrubber):
         segments = [
             segment for number in self._journal.segment_numbers if (segment := self._journal.expected_segment(number))
         ]
+        # The scrubber's own `_unrepaired` has the damaged files that it has found, and whose repair is pending.
         return sorted(damaged & names) + [
             segment.name
             for segment in segments

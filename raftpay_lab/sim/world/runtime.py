@@ -202,6 +202,8 @@ class NodeLoop(asyncio.AbstractEventLoop):
         This simulates a machine that sleeps. With `stops_boot_clock`, CLOCK_BOOTTIME stops too, as in a paused VM.
         """
         if not self._suspend_count:
+            # The latest iteration has already run, and may have read the clock up to its end. The clock stops only
+            # there, so that it never goes back.
             self._suspended_at_s = max(self._schedule.now_s, self._busy_until_s)
         self._suspend_count += 1
         self.pause()
