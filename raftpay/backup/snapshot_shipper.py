@@ -380,6 +380,7 @@ class SnapshotShipper:
             upload = await self._worker.run(partial(self._put_files, snapshot))
         index = raft.applied_index
         link = link_at(self._replica.journal, raft.applied_index)
+        # The digest captures the ledger before its first pause, so it is that of `index` even if more entries follow.
         digest = await self._digest()
         # Wait until the log shipper has shipped the state's entry.
         while self._progress.next <= index:
@@ -416,6 +417,7 @@ class SnapshotShipper:
         """Upload the snapshot's missing files. `snapshot` is None if the node has none yet. This blocks."""
         backups = self._target.open_to_write()
         disk = self._replica.disk
+        # Record this node's public key in the target, or raise ConfigError if the backups there use another key.
         backups.bind_key()
         if snapshot is None:
             return _NO_UPLOAD
@@ -521,6 +523,7 @@ class SnapshotShipper:
             raise StorageError(self.damage) from error
 
     def _is_unfetched(self, name: str) -> bool:
+        # `is_partial` says that the data directory still lacks some history, as after a lazy restore.
         return is_segment_file(name) and is_partial(self._replica.disk) and not self._replica.disk.exists(name)
 
     async def _repair_log(self, snapshot_index: int) -> list[LogBlock] | None:

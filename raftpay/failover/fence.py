@@ -137,6 +137,7 @@ class Fence(ABC):
         """
         if self._machine.epoch.is_copy:
             return True
+        # `is_confirmed` says that the target's log is known to match this node's (rule 1).
         return self._succession is Succession.NONE and self._shipping.is_confirmed and self._has_evidence()
 
     @property

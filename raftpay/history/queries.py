@@ -69,6 +69,7 @@ def wait_for_segments(archive: Archive, needed: Callable[[MissingSegments], list
         yield wait
         if wait.error is not None:
             raise detached(wait.error)
+        # An event loop sets `is_over` when it has handled the wait. Without a loop, fetch a segment here.
         if not wait.is_over:
             archive.fetch_now(numbers[:1])
 
@@ -404,6 +405,7 @@ class SealedFiles:
 
     def end_before(self, time: int) -> Slices[int]:
         sealed = self._archive.sealed
+        # `number` is the last segment that has a row before `time`, or -1 if none has.
         if (number := self._floors.end_until(time - 1) - 1) < 0:
             return sealed.firsts[0] if sealed else sealed.end
         if sealed.time_ends[number] < time:

@@ -116,6 +116,7 @@ async def _find_in_runs(
 
 async def _find_in_ledger(suspects: Sequence[_Suspect], client: AsyncClient) -> dict[str, str]:
     """Return a phrase for each other spelling under which the ledger has the same payer, payee and amount."""
+    # If the lookup fails, `before_payments` makes the error say that nothing was sent.
     with before_payments():
         records = await client.lookup_transfers([suspect.other_id for suspect in suspects])
     findings = {}

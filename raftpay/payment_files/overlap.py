@@ -22,6 +22,9 @@ amount, and a *tag* of the reference. The payments of those files are then looke
 If a related file has unpaid lines, this file *takes over*: it spends their ids, so that only this file can pay the
 shared lines. A file that has done so is a *taker*. An older file with the same --run name is a *namesake*.
 
+A run's `through_at` is the ledger time at which all its lines were answered, `done_at` that at which all were paid, and
+`replaced_at` that at which another file took over. Each is 0 until then.
+
 Two overlapping files must not begin at once, each unaware of the other. So a file claims the day's next *turn*, a
 numbered record in the ledger, atomically with its start. If that turn is already taken, the comparison is repeated.
 """
@@ -274,6 +277,7 @@ class OverlapSearch:
             is_old = run.begun_at < self._recent.loaded_from_ns
             # A taker begins after the run from which it takes over. So if that run is a first version and began in the
             # loaded days, its takers are loaded too, and only --run can keep them out of the comparison.
+            # `base` is the number of the first version's run, so a higher `number` means a later version.
             may_be_missing = is_old or run.number > run.base or is_limited_by_name
             if may_be_missing and run.family not in self._takers and self._is_comparable(run):
                 await self._add_takers_of(file, is_old=is_old)
@@ -287,6 +291,7 @@ class OverlapSearch:
             return
         # A taker that is not loaded yet is added only if this file is a copy or a namesake of `file`. Otherwise a
         # single line that recurs every week could bring last week's wages into the comparison.
+        # `repeats` needs half of the shorter file to be in the other. The second test needs half of this file.
         is_copy = own.repeats(file.sketch) if is_old else 2 * same_count >= len(own.keys)
         is_namesake = file.run.family in self._namesakes
         # The latest version of each taker must come first, because `setdefault` keeps the first.

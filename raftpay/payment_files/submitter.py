@@ -95,6 +95,7 @@ class PaymentSubmitter:
     def __init__(
         self, client: AsyncClient, *, since: int = 0, is_retry: bool = False, may_differ: bool = False
     ) -> None:
+        # A line that another file has paid is sent with that payment's id, but may have another reference.
         self._may_differ = may_differ
         self._client = client
         self._since = since
@@ -185,6 +186,7 @@ class PaymentSubmitter:
     def _result_of_record(self, record: TransferRecord, number: int) -> int:
         """Return the result of a line whose id `record` already has. `number` is the result if nothing is special."""
         # A transfer from the account FILES is no payment, but one of amount 0 that was written to spend the id.
+        # With `exists`, the caller has sent that very transfer itself, as overlap.py does to spend ids.
         if record.debit_account == FILES and number != _EXISTS:
             return int(FileResult.REPLACED)
         if hold_status(record) == "expired":

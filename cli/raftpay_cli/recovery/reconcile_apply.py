@@ -112,12 +112,14 @@ class _Replayer:
         Raises ConfigError if a name in --skip matches nothing.
         """
         plan = summarize_plan(_with_progress("Planned", spool_plan(self._spool, self._make_plan())), with_ids=with_ids)
+        # The planner adds to `matched` each name that matches an id. The wildcard "*" need not match anything.
         if unknown := set(self._choices.skip) - self._choices.matched - {"*"}:
             names = ", ".join(sorted(unknown))
             raise ConfigError(f"--skip {names} matches nothing that is missing. Nothing was changed")
         return plan
 
     def check_open(self) -> None:
+        # `status` dates from before the plan, so ask again. `opening` is only a preview, and opens nothing.
         if not self.status.epoch.is_open and not self._client.opening().epoch.is_open:
             raise Rejected("the ledger is not open: run `raftpay open`, and then this again. Nothing was changed")
 
@@ -173,6 +175,7 @@ def apply(
         outcome = replayer.send(keeps_going=mode.keep_going, with_ids=settings.is_json)
 
     rest, refused, overridden = outcome
+    # `open_elsewhere` has the open losses that the old data cannot cover, such as an earlier one.
     is_good = outcome.is_reconciled and not scope.compared.open_elsewhere and not overridden
     code = ExitCode.OK if is_good else ExitCode.REFUSED
     # Items of the first plan that now stay out because the new ledger has changed. They were not brought back.
@@ -183,6 +186,7 @@ def apply(
         message = "Nothing was changed."
     else:
         message = "Nothing was brought back."  # But the record of the loss may change.
+    # From here on, the command exits with `code` even if a later step fails or the user interrupts it.
     settings.mark_done(message, code)
     loss_state, loss_notes = _update_loss_record(
         client, scope.compared, choices.skip, mode, is_reconciled=outcome.is_reconciled

@@ -3,7 +3,8 @@
 To *post* a hold is to capture it, and to *void* it is to release it. A PUT takes the new record's id from the path
 (`call.id`). A POST takes it from the Idempotency-Key header (`key`), and an id in its path names the record that it
 acts on. A handler's signature declares its query, body and reply, and its docstring goes into the OpenAPI document
-(routes.py).
+(routes.py). A route with `creates` answers 201 for a new record, and 200 for a retry. `is_quick` says that a route
+reads or makes only one record, and so takes little time.
 """
 
 from typing import Annotated, Final, Literal
@@ -323,6 +324,7 @@ async def list_account_transfers(call: ApiCall, query: AccountTransfersParams) -
     """List an account's transfers and holds."""
     period = await _period_in_zone(call, query)
     paging = query.limit, query.newest_first, query.cursor
+    # None stands for `code`, by which this route does not filter.
     ledger_query = AccountQuery(call.id, period.first, period.last, None, query.direction, *paging)
     page = await call.client.account_transfers(ledger_query)
     # An empty page may mean that the account does not exist, which must give a 404.

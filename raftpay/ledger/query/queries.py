@@ -269,6 +269,7 @@ class Queries:
     def _has_open_holds(self, account: int) -> bool:
         accounts = self._tables.accounts
         is_reserved = accounts.debits_pending[account] or accounts.credits_pending[account]
+        # A hold of amount 0 shows in no balance, so `empty_holds` counts those for each account.
         return bool(is_reserved) or account in self._tables.pendings.empty_holds
 
     def lookup_transactions(self, ids: Sequence[str], prefix: str = "") -> Slices[list[TransactionRecord | None]]:
@@ -438,8 +439,10 @@ class Queries:
 
     def prefetch_for(self, query: TransferQuery) -> Slices[None] | None:
         """Return a generator that warms the disk caches for this search, or None if it will not use the disk index."""
+        # `base` is the first row in memory, and `base_segment` the number of segments before it, which are on disk.
         if not (query.reference or query.metadata) or not self._tables.transfers.base_segment:
             return None
+        # A search with the limit 0 returns nothing, and only prefetches.
         return self._history.prefetch_matches(_row_query(query, (0, self._tables.transfers.base), 0)[0])
 
     def _matches(self, row: LedgerRow, query: TransferQuery) -> bool:
@@ -489,6 +492,7 @@ class Queries:
 
     def trial_balance(self) -> Slices[list[CurrencyTotals]]:
         if len(self._tables.accounts) > PART_WORK_MAX:
+            # This tells the node to let later queries of the same connection pass this one.
             yield LongWork("trial balance")
         return (yield from trial_balance(self._tables.accounts, self._tables.transfers))
 

@@ -125,6 +125,7 @@ def _is_well_formed(step: Step, version: int) -> bool:
         return len(request.events) == 1 and _has_valid_ids(request.events[0])
     if isinstance(request, SpendId):
         is_known_result = request.result < len(CreateTransferResult)
+        # `place` is the number of the leg or condition that failed, counted from 1, or 0 for none.
         is_possible_leg = request.place <= LEGS_MAX
         return is_id(request.id) and is_known_result and is_possible_leg
     if isinstance(request, AuditEvent):

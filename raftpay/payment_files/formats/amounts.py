@@ -189,6 +189,7 @@ class AmountReader:
             if not written.is_negative:
                 raise money.AmountError(f"{cell!r} is money coming in: with this --map only negative amounts are paid")
             return written._replace(is_negative=False)
+        # In a table of accounts, the column with money is `overdraft_limit`. The advice below is only for payments.
         if written.is_negative and self._columns.amount != "overdraft_limit":
             raise money.AmountError(
                 f"{cell!r} is negative, and amounts are never negative: to send money back swap the accounts. If this "

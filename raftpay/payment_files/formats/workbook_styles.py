@@ -72,6 +72,7 @@ class WorkbookPackage:
         parser.EndElementHandler = lambda tag: events.append(("/" + _without_prefix(tag), {}))
         parser.CharacterDataHandler = lambda text: events.append((_TEXT, {_TEXT: text}))
         with self._archive.open(self._names[name.lower()]) as file:
+            # expat refuses white space before the XML declaration.
             piece = file.read(_PIECE_BYTES).lstrip()
             while piece:
                 following = file.read(_PIECE_BYTES)

@@ -44,6 +44,8 @@ async def camt053(client: AsyncClient, account: AccountRecord, period: Period) -
     tags are yielded only if the entries add up to the closing balance, so any error leaves XML that no reader accepts.
     """
     clock = await client.clock()
+    # A period by value date has the ledger's UTC offset already. Any other needs it too, because an entry without a
+    # value date shows the ledger's day of its booking.
     if not period.days:
         period = replace(period, offset_minutes=clock.offset_minutes)
     statement = await AsyncStatement.open(client, account, period)

@@ -411,6 +411,8 @@ class CrossChecks:
     @property
     def knows_majority_clocks(self) -> bool:
         """Return whether this node has learned the clocks of a majority. Once true, this stays true."""
+        # A leader is not ready for requests until this is true (raft/node.py). If peers disconnect later, it can go on
+        # from the last agreed time.
         self._knows_majority_clocks = self._knows_majority_clocks or self._is_majority(self.clocks.known)
         return self._knows_majority_clocks
 

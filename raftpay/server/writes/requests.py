@@ -68,6 +68,7 @@ from raftpay.ledger.types import (
 from raftpay.protocol import Operations
 
 # The most metadata pairs and conditions that a valid request can have in total.
+# The pairs count twice, because a transaction with one leg can have metadata of its own and on that leg.
 ITEMS_MAX: Final = BATCH_EVENTS_MAX * (2 * METADATA_PAIRS_MAX + CONDITIONS_MAX)
 # Each pair or condition takes at least two bytes, so a batch up to this size cannot have too many, and is not counted.
 _UNCOUNTED_BYTES_MAX: Final = 2 * ITEMS_MAX

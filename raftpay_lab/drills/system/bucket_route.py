@@ -30,6 +30,7 @@ class BucketRoute:
         # The environment variables that make a process reach the S3 server through this proxy.
         self.environment = {"AWS_ENDPOINT_URL": f"http://{address}"}
         self._loop = asyncio.new_event_loop()
+        # `key` only names the address in the error message if the port is taken.
         self._listener = self._loop.run_until_complete(listen(partial(_End, self), address, key="client"))
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
@@ -40,6 +41,7 @@ class BucketRoute:
         self._listener.close()
         for end in list(self.ends):
             end.transport.abort()
+        # An aborted transport closes its socket in a callback, so let the loop run once more.
         self._loop.run_until_complete(asyncio.sleep(0))
         self._loop.close()
 

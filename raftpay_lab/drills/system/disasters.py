@@ -5,6 +5,8 @@ Each scenario starts and ends with a primary site and a standby that follows it,
 A *site* is a zone with its own cluster, gateway and relay. `sites.live` is the primary and `sites.other` the standby,
 and `site.run` types a `raftpay` command there, as an operator would. Each scenario gets a `Rehearsal` (rehearsal.py),
 through which it lets the drill's application, the *shop*, pay, and which collects the findings.
+`site.unmount` cuts a site off from the backup target, and `site.mount` connects it again. `rehearsal.notice` waits
+until `raftpay status` at a site reports a health condition, and fails the drill if it does not.
 """
 
 import json
@@ -141,6 +143,7 @@ def _lose_quorum(rehearsal: Rehearsal, rng: random.Random) -> None:
     live.run("recover apply", plan, "--identity", IDENTITY_NAME)
     live.start_nodes()
     _open_ledger(rehearsal)
+    # No disk has the lost payments, so the shop repeats those that were answered after the time that the plan names.
     rehearsal.send_again(json.loads(plan.read_bytes())["complete_until"])
     _verify_and_reattach_standby(rehearsal)
 
@@ -188,6 +191,7 @@ def _lose_relay_hosts(rehearsal: Rehearsal, _: random.Random) -> None:
     """Destroy the sending relay with its files, then the other relay, and start both anew. No webhook may be lost."""
     sites = rehearsal.sites
     sites.wait_sending()
+    # False sorts first, so the site whose relay is sending comes first.
     for site in sorted((sites.live, sites.other), key=lambda site: not site.is_sending()):
         site.kill("relay")
         lost_at = time.monotonic()

@@ -133,6 +133,7 @@ def order(name: str, price: int) -> Iterator[ShopRequest]:
     # sweeps the balance to FEES.
     yield _transfer(line("cover", FLOAT, seller, price + 1))
     closing = (line(f"close/{index}", seller, FEES, amount) for index, amount in enumerate((1, 0, 0)))
+    # Closing an account needs the right to force, which only the token DISPUTES has.
     yield replace(_post(f"accounts/{seller}/close", {"credit_account": FEES}, *closing), by=DISPUTES)
     # About three orders in four capture more of the hold. The others void the 2 * price - 1 that is left of it.
     if price % 4:
@@ -335,6 +336,7 @@ class Shop(BackgroundLoad):
         while deferred or not self._schedule.is_over():
             requests = [] if self._schedule.is_over() else list(next(self._orders))
             for request in (*requests[:-1], *deferred):
+                # `turn` returns None once the load is over. The open orders are then completed without pauses.
                 await self._run_to_completion(
                     self._attempt, client, request, await self._schedule.turn() or time.monotonic()
                 )
@@ -349,6 +351,7 @@ class Shop(BackgroundLoad):
                 self._progress.notify_all()
             await asyncio.wrap_future(self._resumed)
         if answer in (GatewayAnswer.RESTORED, GatewayAnswer.AGAIN):
+            # Drop the calls that became overdue during the wait, so that no burst follows it.
             self._schedule.skip_backlog()
             raise OutcomeUnknown(f"{request.id} has no final answer yet")
         if answer is not GatewayAnswer.SURPRISE:
