@@ -113,6 +113,8 @@ def _global_option(flag: str, field: str, **attributes: Any) -> click.Option:
 
     def store(context: click.Context, _parameter: click.Parameter, value: Any) -> None:
         settings = context.ensure_object(CliSettings)
+        # Click calls this for absent options too, and they must not overwrite a value from before the command's name.
+        # That is why the flags have the default None.
         if value is not None and value != ():
             setattr(settings, field, value)
 
@@ -176,6 +178,7 @@ class CliCommand(ShortHelpCommand):
         self.params.extend(global_options())
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        # Click consumes the list that it parses, so keep a copy.
         words = list(args)
         try:
             rest = super().parse_args(ctx, args)
@@ -253,6 +256,8 @@ data_option = click.option(
 
 
 def _store_log_format(context: click.Context, _: click.Parameter, log_format: str) -> str:
+    # root.py reads this to print the error that ends the process as JSON. The option is eager, so that this also holds
+    # for an error in another option's value.
     context.ensure_object(CliSettings).logs_json = log_format == "json"
     return log_format
 

@@ -70,6 +70,7 @@ def write_compose(config: ClusterConfig, gateways: Sequence[SiteProcess], relays
             services[f"gateway-{gateway.name}"]["ports"] = [f"127.0.0.1:{port}:{gateway.port}"]
     for relay in relays:
         metrics = [f"--metrics={relay.listen}"] if relay.listen else []
+        # --certificate also takes a token file, which is what a relay signs in with.
         services[f"relay-{relay.name}"] = daemon | {
             "command": ["relay", "run", "relay.toml", "--certificate=relay.token", *metrics, *addresses],
             "volumes": [f"./{relay.name}/relay:{_HOME}"],

@@ -30,6 +30,7 @@ def to_jsonable(value: object) -> Any:
     if isinstance(value, RaftpayError):
         details = {name: detail for name, detail in vars(value).items() if not name.startswith("_")}
         return {"error": type(value).__name__, "message": str(value), **to_jsonable(details)}
+    # Flags and enums of strings are left to the last line, which gives their values instead of their names.
     if isinstance(value, Enum) and not isinstance(value, Flag | str):
         return value.name.lower()
     if isinstance(value, Mapping):

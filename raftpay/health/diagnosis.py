@@ -152,6 +152,7 @@ def past_findings(nodes: Sequence[ObservedNode], now_s: float) -> list[Finding]:
     lasting: dict[tuple[str | None, str], Finding] = {}
     for time_s in [*_past_times(nodes, now_s), now_s]:
         is_now = time_s == now_s
+        # A past absence counts only if it outlasted the grace period. One that is going on now is listed at once.
         grace_s = 0 if is_now else availability_rules.GRACE_S
         diagnosis = diagnose_cluster(nodes, time_s, is_present=is_now, grace_s=grace_s, lasting=list(lasting.values()))
         previous = lasting

@@ -50,6 +50,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def meaning(self) -> str:
         """A JSON text of the options that change which payments are read from a file, or "" if none of them is set."""
         # This text becomes part of the digest by which the ledger recognises a file, so its form must not change.
+        # `key` is not among them, because formats/table.py adds it to that digest separately.
         options = (
             self.map,
             self.set,

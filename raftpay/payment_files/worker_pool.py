@@ -266,6 +266,8 @@ class WorkerPool:
 
     def _handle_failure(self, batch: LineBatch, failure: RpcError) -> None:
         """Queue a failed batch again, and pause or stop. `BatchWorker.answer` in worker.py defines the error codes."""
+        # "unknown" means that the batch may have taken effect, "restored" that the ledger may have lost payments, and
+        # "invalid" that the cluster refuses the whole request. With "unavailable", this attempt had no effect.
         batch.may_have_happened |= failure.code == "unknown"
         if failure.code == "restored":
             raise data_loss_error(failure.message)

@@ -44,6 +44,8 @@ class NewerDecisions:
         """Return whether a batch of the last plan may still be sent."""
         planned_changes: list[tuple[Affected, int]] = []
         for item in batch:
+            # `step` is the request that replays the item, and has the time of the original change. `affected` is None
+            # for an item that no newer change can make outdated.
             if item.affected and item.step:
                 planned_changes.append((item.affected, item.step.time))
         if planned_changes:

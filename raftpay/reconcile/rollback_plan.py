@@ -34,6 +34,7 @@ def make_rollback_plan(
     paths: Sequence[Path], sizes: WindowSizes, *, identity: Path | None, backup_urls: Sequence[str]
 ) -> RecoveryPlan:
     """Read the data directories and the backups, and return a plan. Raises like `make_plan`."""
+    # The side with the longest committed log comes first.
     sides = survey_sides([path.resolve() for path in paths])
     read = partial(surviving_ledger, sizes=sizes, identity=identity, backup_urls=backup_urls)
     chosen, url = _choose_source(sides, identity, backup_urls)
@@ -82,6 +83,8 @@ def _with_others(
     for side in others:
         with read(side) as other:
             if (end := try_shared_end(state.ledger, other.ledger)) is not None:
+                # `lineage_start` is where readers rewound to after the ledger's previous loss, or else the start of its
+                # events. They are not sent back further than that.
                 shared_ends.append(max(end, lineage_start(state)))
             # If the plan starts from the backup, a side counts here only if one of its events differs from the
             # backup's.

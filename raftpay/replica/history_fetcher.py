@@ -192,6 +192,8 @@ class HistoryFetcher:
         self._meter = FetchMeter()
         self._is_stopped = False
         raft.history.is_partial = archive.is_partial
+        # This node can lack only history from before its snapshot. So a peer that has all history up to the entry
+        # `needed_index` can supply everything.
         raft.history.needed_index = raft.snapshot_index
 
     @property

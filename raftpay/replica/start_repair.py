@@ -80,11 +80,14 @@ class StartRepair:
 
         Raises CorruptionError if no repair is possible, or DiskFullError if there is no room for it.
         """
+        # An earlier run has marked this directory's ledger as diverged. Nothing in it is trusted then, so it must be
+        # rebuilt as a whole.
         if isinstance(error, DivergedLedgerError):
             raise error
         try:
             inventory = Inventory(self.disk, self.options.journal, error)
         except CorruptionError as lost:
+            # For example, the hard state is damaged. No peer can supply it, as none knows for whom this node voted.
             raise CorruptionError(lost.found, advice=_LAST_ADVICE) from error
         plan = plan_repair(inventory.survey())
         if isinstance(plan, AskPeers):
@@ -142,6 +145,7 @@ class StartRepair:
         await files.fetch(plan.files)
         if plan.wants_entries:
             for peer in peers.reached:
+                # `base` is the last entry of the newest snapshot that can be loaded. Only later entries are needed.
                 await EntryFetcher(
                     journal=journal,
                     base=inventory.base,

@@ -153,6 +153,7 @@ class Lifecycle:
 
     @property
     def has_lost_files(self) -> bool:
+        # The host refuses writes only if files of the data directory were lost while the node was running.
         return bool(self._host.host_refusal())
 
     @property
@@ -254,6 +255,7 @@ class Lifecycle:
             # Without a backup, and in a test copy, there is no target to check.
             is_confirmed = True
         elif is_leader:
+            # `is_beginning` means that the leader has yet to make the backup synchronous.
             is_confirmed = fence.may_acknowledge() and not self.mode.is_beginning
         else:
             # A follower relies on its own check of the target, and on what the leader reports about itself.

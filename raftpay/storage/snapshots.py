@@ -262,6 +262,7 @@ class SnapshotStore:
             except CorruptionError as error:
                 store.damaged.append((name, error.found))
                 continue
+            # An OverlayDisk reads a directory without changing it, possibly while that directory's node is running.
             if isinstance(disk, OverlayDisk) and (tables := info.header.table_files):
                 # The node that owns this directory may replace these files sooner than this process can read them.
                 disk.keep_open([name, *(file.name for file in tables if is_replaceable(file.name))])

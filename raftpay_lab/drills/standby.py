@@ -100,6 +100,8 @@ def drill_promote(folder: Path, drill_log: DrillLog, say: Callable[[str], None])
             drill_log.moments["restored"] = time.monotonic()
             recovery_point_ns = client.status().epoch.time
         finding = pay_after_recovery(standby, drill_log)
+        # Every payment up to `until_ns` must be present. The standby's own claim is not enough, because a failover that
+        # lost too much would then pass.
         verify_and_resend(payers, standby, drill_log, say, until_ns=max(recovery_point_ns, safe_ns))
         drill_log.findings.append(finding)
 
@@ -117,6 +119,7 @@ def _followed(folder: Path, drill_log: DrillLog) -> Iterator[tuple[LocalCluster,
         with Payers([*primary.addresses, *config.client_addresses]) as payers:
             drill_log.acks = payers.acks
             payers.wait_for_more(drill_log.step)
+            # Any backup will do as the standby's starting point, so wait only for entry 1. It follows from there.
             history = wait_backed_up(backups, drill_log.cluster_id, None, index=1)
             restore_into(backups, history.recipe(history.end), config)
             with LocalCluster(folder / "standby") as standby:

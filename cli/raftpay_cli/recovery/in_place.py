@@ -63,6 +63,7 @@ def _plan_options(plan: RecoveryPlan, config: ClusterConfig, identity: Path | No
     if plan.to_index is not None:
         options += ["--to-index", str(plan.to_index)]
     configured = None if config.backup is None else config.backup.target
+    # A plan has checked at most two backups: that of the cluster file, and the one that --from has named.
     if other_targets := [check.target for check in plan.backups if check.target != configured]:
         options += ["--from", other_targets[0]]
     if identity is not None:

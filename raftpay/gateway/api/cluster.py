@@ -115,6 +115,8 @@ def _node_view(node: ObservedNode, commit_index: int) -> NodeView:
 
 def _is_admitted(epoch: EpochInfo, call: ApiCall) -> bool:
     """Return whether the operator has allowed writes through this gateway since the ledger's last loss of data."""
+    # `admitted_lineage` is this gateway's --lineage. Its default of 0 matches a ledger that has never had a loss.
+    # `epoch.is_admitted` says that `raftpay admit` has let all gateways write.
     return epoch.lineage == call.admitted_lineage or bool(epoch.lineage and epoch.is_admitted)
 
 

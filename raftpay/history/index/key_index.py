@@ -10,6 +10,8 @@ The index stores only hashes of keys, so a search returns possible matches, whic
 the rows. A match is an *ordinal*: a position in the whole history, which counts rows and refused ids. In this file,
 `places` are indexes into the list of the wanted keys, and to *sift* keys is to test them against a Bloom filter.
 
+A run's header (`head`) says that it covers the segments `first` to `last`, and the ordinals [`base`, `end`).
+
 `work` rebuilds a corrupt run from its segments. Until then, a search that hits the damage reads those segments
 directly. One thread adds and merges runs, while any other thread may read.
 """
@@ -164,6 +166,8 @@ class KeyIndex(RunSet):
                 found.extend(run.few(hashes, count_max, is_sifted=kind == KeyKind.TARGET or run.head.first > 0))
 
         self._read_cache.each(search, runs)
+        # A corrupt filter lets every key pass, so `found` is still right. But None makes the caller use `find` or
+        # `walk`, which report the damage.
         if len(found) > count_max or any(run.has_bad_filter for run in runs):
             return None
         return found
@@ -212,6 +216,7 @@ class KeyIndex(RunSet):
 
     def _accepts(self, head: RunHeader) -> bool:
         """Return whether an index file uses this index's hash seed. The first file that is loaded sets that seed."""
+        # The base class calls this for each file that it loads, and collects the accepted ones in `_waiting`.
         if not self._waiting:
             self.hasher = KeyHasher(head.seed)
         return head.seed == self.hasher.seed

@@ -234,6 +234,8 @@ def _folded(state: bytes, block: bytes) -> bytes:
 def _packed_links(block: RowBlock) -> bytes:
     """Encode the `links` column for hashing. Use 32 bits per link if all fit, so that old digests do not change."""
     links = pack_numbers(block.links)
+    # A link is a row's number, a hold's number, or -1 for none. The block ends at these two numbers of rows and holds,
+    # so no link in it is larger.
     is_narrow = max(block.end, block.first_slot + len(block.pending_rows)) <= 2**31
     if not is_narrow:
         return links
@@ -260,4 +262,5 @@ def _pack_block(block: RowBlock) -> bytes:
     ids, references, *others = (_packed_column(block, column) for column in _DIGESTED if column.since <= version)
     # Refusals from before command version 4 have no recorded result, and add no bytes.
     refusals = msgpack.encode(block.refusals) if any(refusal.result for refusal in block.refusals) else b""
+    # The order of the parts is fixed, because nodes of different releases compare their digests.
     return b"".join((ids, references, packed_texts(block.failed), *others, refusals))

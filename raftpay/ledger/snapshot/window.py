@@ -198,6 +198,8 @@ class RowWindow:
             self._close_block(time, ends_segment=has_many_accounts)
         if tables.transfers.dropped_blocks < self.boundaries[0].block:
             self._drop_blocks(entered)
+        # `retained` has the holds that were still open when their blocks left memory. It is `thinned` once some of them
+        # have ended.
         if tables.transfers.retained.thinned:
             tables.transfers.retained.shrink(self._without_ended_holds)
         tables.histories.trim(_TRIMMED_PER_COMMAND + entered * _TRIMMED_PER_ROW)
@@ -228,6 +230,8 @@ class RowWindow:
         for part in transfers.retained.parts():
             kept += part.cells.links
         statuses = bytes(map(tables.pendings.status, kept))
+        # Of the holds before the oldest block in memory, only the retained ones keep their statuses. The `links` of a
+        # hold's row is the hold's number.
         tables.pendings.keep(transfers.first_number, transfers.first_slots[0], kept, statuses)
         transfers.reversed_amounts.begin_with(transfers.blocks)
         tables.evicts_outcomes = True
@@ -304,6 +308,7 @@ class RowWindow:
         elif kept := self._keep_open(RetainedPart(rows_of(block), block), block.first_slot, transfers.first_slots[0]):
             transfers.retained.add(kept)
         if self._tables.evicts_outcomes:
+            # The -1 subtracts the block's refunds, so that these totals cover only the blocks that are in memory.
             transfers.reversed_amounts.add_block(block, -1)
         for transfer_id in block.failed:
             del self._tables.failed_ids[transfer_id]
@@ -325,6 +330,7 @@ class RowWindow:
             is_gone = is_open.translate(_INVERTED)
             gone = selected(part.cells.ids, is_gone), selected(part.rows, is_gone)
         forget(transfers.rows, *gone)
+        # `newest` maps the id of an adjusted or partly captured hold to its latest row, while that row is in memory.
         if transfers.newest:
             forget_successors(transfers.newest, *gone)
         kept = part.only(is_open)

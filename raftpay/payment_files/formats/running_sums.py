@@ -6,8 +6,8 @@ previous total.
 A doubtful row may be a payment or a total, so the sums are kept for both *readings*. After payments of 1 and 2, a
 doubtful 3 and a payment of 4, a total may be 7 or 4 (if the 3 was a subtotal), or 10 (if the 3 was a payment).
 
-Throughout, `stated` lists the values that a row's amount may have (1,234 has two), and `places` is the currency's
-number of decimals.
+Throughout, `stated` lists the values that a row's amount may have (1,234 has two), without their sign. `places` is the
+currency's number of decimals.
 """
 
 from collections import defaultdict

@@ -237,6 +237,7 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
 
         PySyncObj changes its role on an append message, so it is given an empty one that commits nothing.
         """
+        # `serialized` would carry a part of a snapshot. Without it and without `prevLogIdx`, the log is not touched.
         self._deliver(leader, type="append_entries", term=self.term, commit_index=self.commit_index, serialized=None)
 
     def forget_leader(self) -> None:

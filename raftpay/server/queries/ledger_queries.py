@@ -143,6 +143,7 @@ QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any 
     Operations.lookup_accounts: LedgerQuery(_accounts, lambda request: request.ids, lambda request: len(request.ids)),
     Operations.lookup_transfers: LedgerQuery(_transfers, NO_ACCOUNT, lambda request: len(request.ids)),
     Operations.lookup_transactions: LedgerQuery(lambda *args: _lookup(*args).transactions(), NO_ACCOUNT),
+    # Only a limited caller's name is passed. It then sees only the refusals of callers with the same prefix.
     Operations.lookup_refusals: LedgerQuery(
         lambda ledger, context, params: ledger.queries.lookup_refusals(
             params.ids, context.name if context.prefix else None
@@ -166,11 +167,13 @@ QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any 
         lambda ledger, context, params: ledger.queries.open_holds(params.query, context.prefix),
         lambda params: filter(None, [params.query.account_id]),
     ),
+    # With `is_limited`, a page's cursor never points at an account that does not match, which could be another's.
     Operations.list_accounts: LedgerQuery(
         lambda ledger, context, params: ledger.queries.list_accounts(params.query, is_limited=bool(context.prefix)),
         _accounts_in("query.prefix"),
     ),
     Operations.trial_balance: LedgerQuery(_trial_balance, ALL_ACCOUNTS),
+    # These two take the lineage, so that they can refuse a position that was given out before a loss of data.
     Operations.balances: LedgerQuery(
         lambda ledger, context, params: query_replies.sum_part(ledger, context.epoch.lineage, params),
         lambda request: [request.query.account_id or request.query.prefix],

@@ -59,6 +59,8 @@ class CommandTime:
         With `ignores_clock`, the first timestamp is one nanosecond after the previous command's last.
         """
         time = self.now()
+        # proposer.py ignores the clock for a command that repeats the current epoch, which must not bring the ledger's
+        # time up to the present. `now` is still called, because it updates `_last_ns` from the ledger.
         if ignores_clock:
             time = self._last_ns + 1
         if time > TIME_MAX - event_count:

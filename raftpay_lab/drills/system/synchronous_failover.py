@@ -50,6 +50,7 @@ def drill_synchronous(
         system.sites.rejoin()
         system.sites.arm(times)
         say("3. The primary is cut off from the backup target, and keeps running")
+        # With `waits=False`, the site is cut off at once, without first waiting for the backup to catch up.
         _fail_over(system, lambda site: site.unmount(waits=False), times, rng, number=3, disaster="cutoff")
 
 
@@ -86,6 +87,7 @@ def _fail_over(
             ),
         ]
         rehearsal.verify()
+        # `exports` counts the export folders. A second one is begun if the first has rows that the ledger has lost.
         rehearsal.findings.append(DrillFinding("the export goes on", system.exports == 1, "in the same folder"))
     return all(item.is_good for item in rehearsal.findings)
 
@@ -102,7 +104,7 @@ def _time_failover(rehearsal: Rehearsal, strike: Callable[[DrillSite], None], ti
     drill_log.struck_at = time.monotonic()
     drill_log.disaster = f"{old.name} is lost"
     struck_at = drill_log.struck_at
-    sites.swap()
+    sites.swap()  # This only changes which site the drill calls live. The standby must promote itself.
     if not wait_until(lambda: new.leader().epoch.is_open, timeout_s=limit_s + SITE_TIMEOUT_S):
         raise LocalClusterError(f"{new.name} has not promoted itself: {new.leader().following}")
     earlier_id = rehearsal.last_paid_id()

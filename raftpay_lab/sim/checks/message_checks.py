@@ -98,6 +98,7 @@ class TimingChecker:
     def check_iteration(self, raft: RaftNode, state: tuple[RaftRole, int, int, int]) -> None:
         """Check that a leader steps down in time if no majority answers. `state` is `RaftNode.watched_state`."""
         now_s = self._clock()
+        # node.py calls this only while the node leads, so the role needs no test.
         _role, term, _commit_index, members_index = state
         if term != self._term or members_index != self._members_index:
             self._begin(raft, now_s)
