@@ -9,8 +9,9 @@ from typing import NewType
 
 from raftpay.lease_clock import LeaseClock
 
-# A reading of the lease clock, which keeps counting while the machine is suspended, and may run ahead. It measures how
-# long ago the node learned something, such as that the backup target named no successor.
+# A reading of the lease clock, which keeps counting while the machine is suspended. It measures how long ago the node
+# learned something, such as that the backup target named no successor. It may run ahead, because it takes each forward
+# jump of the wall clock for a pause of the machine.
 LeaseTime = NewType("LeaseTime", float)
 # A reading of the event loop's monotonic clock, which may stand still. It measures how long this node has waited.
 LoopTime = NewType("LoopTime", float)

@@ -68,8 +68,8 @@ class _Session:
     # The entries up to this index are in the target, without a gap. They may be released once a later listing has shown
     # no successor.
     safe_index: int = 0
-    # The stored blocks that `safe_index` does not include yet, as a map from first to last index. Uploads run in
-    # parallel, so a block may have to wait here for an earlier one.
+    # The stored blocks that `safe_index` does not include yet, as a map from first to last index. A block enters only
+    # after its own listing has shown no successor. Uploads run in parallel, so it may wait here for an earlier one.
     early: dict[int, int] = field(default_factory=dict)
 
     def absorb_early_blocks(self) -> None:
@@ -120,6 +120,7 @@ class TailShipper:
 
         def mark() -> None:
             self._newest_state_index()  # This raises if the target has no saved state yet.
+            # This raises if the store or the key is unfit for writing.
             self._target.open_to_write()
             self._target.succession().mark_synchronous(term, self._target.config.target)
 
@@ -301,6 +302,7 @@ class TailShipper:
         """Return what one listing shows, or None if it shows a successor."""
         record = self._target.succession()
         promises = record.promises()
+        # If the listing shows neither a successor nor the marker, this is another target, and StorageError is raised.
         return promises if record.may_release(promises, session.mode_term, self._target.config.target) else None
 
     def _release(self, session: _Session) -> None:

@@ -88,6 +88,7 @@ def take_backup(path: Path, backups: BackupRepository, applied: Callable[[], App
 
 def _take_once(path: Path, backups: BackupRepository, applied: AppliedState) -> SavedState:
     cluster_id, node = read_identity(path)
+    # A listing of a bucket proves that an object is absent only if its folder has an end marker (stores/bucket.py).
     backups.mark_ends(cluster_id, applied.bootstrap_id)
     # Opening a journal may write to it. The overlay keeps such writes away from the running node's files.
     disk = OverlayDisk(path)
@@ -122,6 +123,7 @@ def _take_once(path: Path, backups: BackupRepository, applied: AppliedState) -> 
 
 def _put_log(journal: Journal, backups: BackupRepository, cluster_id: str, applied: AppliedState) -> None:
     """Upload the applied journal entries that the backup does not have yet."""
+    # `chained` lists the blocks of backup format 2 that end at this index or later.
     stored = list(backups.log(cluster_id, applied.bootstrap_id).chained(journal.first_index))
     comparable = [block for block in stored if block.last <= applied.index]
     if comparable:
@@ -154,6 +156,7 @@ def register_tables(
     digests = [file.digest.hex() for file in info.header.files if is_replaceable(file.name)]
     if not digests:
         return "", {}
+    # The table files that the newest saved snapshot has too keep their objects, and are not uploaded again.
     newest = max(backups.newest_states(cluster_id, bootstrap_id), key=lambda state: state.start, default=None)
     snapshot = SnapshotObject(info.index, info.term, info.digest.hex())
     return backups.tables(cluster_id, bootstrap_id).register(snapshot, digests, newest.snapshot if newest else None)

@@ -116,6 +116,7 @@ class ChangeStreamReader:
             else:
                 page = await self._fetch(request, deadline_s, address)
             if isinstance(page, ClientError):
+                # The callers of a shared poll get the same error object. Each raises a copy, with its own traceback.
                 raise copy(page)
             items = list(page.items) if internal else without_internal(page.items)
             if items or self._loop.time() >= end_s:
@@ -140,6 +141,7 @@ class ChangeStreamReader:
         """Fetch one page, from `address` if that is given. An error is returned, because several callers may wait."""
         if request.wait_s and request.after == self._end_cursor:
             await asyncio.sleep(min(request.wait_s, self._next_poll_s - self._loop.time()))
+        # Even a standby may answer a local read. Any other read needs a node of the live ledger.
         destination = Destination.ANY_CLUSTER if request.read == "local" else Destination.ANY_NODE
         retry_state = RetryState(Operations.changes.name, RetryKind.QUERY, self._router, destination, pinned=address)
         # A node that has `packed_changes` gets that method, which sends the transfers of a page as columns.
@@ -152,7 +154,8 @@ class ChangeStreamReader:
             """Build the request for the next attempt, which waits only for the time that remains."""
             retry_state.wait_s = max(0.0, min(request.wait_s, end_s - self._loop.time()))
             if retry_state.chosen_method == retry_state.method:
-                # This node is too old for `rewinds`, so omit it. On such a node, a data loss voids all cursors.
+                # This node is too old for the field `rewinds`, by which a reader keeps its cursor after a data loss
+                # unless that very event was lost. So omit it. On such a node, a data loss voids all cursors.
                 return ChangesRequest(request.after, request.limit, retry_state.wait_s, read=request.read)
             return replace(request, wait_s=retry_state.wait_s)
 

@@ -77,8 +77,8 @@ class _ReusableConnection(Connection):
     ) -> asyncio.Future[ReplyOrError]:
         """Send a request. On a socket that was taken over, a login also sends the greeting, to save a round trip.
 
-        When the pool then asks for the same greeting, it gets the reply to that early one. A new socket cannot do this,
-        because a node allows it only after an earlier login.
+        When the pool then asks for the same greeting, it gets the reply to that early one. On a new socket the greeting
+        must wait for the login's reply, because a node accepts the two together only after an earlier login.
         """
         early_greeting = self._early_greeting
         self._early_greeting = None

@@ -28,6 +28,7 @@ async def download(call: ApiCall, media_type: str, pieces: AsyncGenerator[bytes]
         try:
             first = await anext(pieces)
         except ConfigError as error:  # The file format cannot express something, such as the account's currency.
+            # The error blames the `id` in the path, which names the account of a statement.
             raise problem("field", str(error), field="id") from error
         try:
             call.begin(media_type)

@@ -28,6 +28,7 @@ def journal_notes(statuses: Sequence[NodeStatus]) -> list[str]:
 
 
 def _has_unconfirmed_entries(status: NodeStatus) -> bool:
+    # `members_index` is 0 on a node that is new or being rebuilt, and knows no members yet.
     return status.leader is None and status.members_index != 0 and status.last_index > status.applied_index
 
 

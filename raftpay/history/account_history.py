@@ -60,6 +60,7 @@ class AccountPager:
             while count := min(len(places), query.limit - len(rows), looked_at_max - looked_at):
                 for row in self._with_balances(account, number, places[:count]):
                     side = "debit" if row.ledger_row.debit == account else "credit"
+                    # `is_met_by` needs no list of currencies, because a query about one account has no such filter.
                     if query.direction in ("", side) and query.is_met_by(row.ledger_row, ()):
                         rows.append(row)
                 places = places[count:]
@@ -226,7 +227,8 @@ class AccountHistory:
 
         answer: tuple[Answer, range] = yield from self._read(work)
         if self._index.damaged:
-            # Tell the listeners that an index file must be rebuilt.
+            # Tell the listeners that an index file must be rebuilt. The argument counts the segments that a read must
+            # scan in place of the index. With 0, the report never makes a leader hand over.
             self._index.report_damaged(0)
         return answer
 
@@ -234,6 +236,7 @@ class AccountHistory:
         """Return the numbers of the segments with the rows [first, last), except those older than the account."""
         sealed = self._sealed
         count = len(sealed)
+        # Accounts are numbered in the order of their opening, and `account_ends` has their count at each segment's end.
         start = max(bisect_right(sealed.ends, first, 0, count), bisect_right(sealed.account_ends, account, 0, count))
         return range(start, bisect_right(sealed.firsts, last - 1, 0, count) if first < last else 0)
 

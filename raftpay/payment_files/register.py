@@ -699,6 +699,7 @@ class FileRegister:
                     f"and one of them is not an open account in {CURRENCY}"
                 )
             self._first_day = account.created_at // DAY_NS
+        # If the account exists already, its outcome has the time of this request, and not that of the opening.
         self._now_ns = outcomes[0].timestamp
 
     async def lookup(self, ids: Sequence[str]) -> list[TransferRecord | None]:

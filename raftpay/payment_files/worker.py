@@ -61,6 +61,7 @@ class BatchWorker:
             return encode_error(batch.message_id, code, str(error))
 
     async def _submit(self, events: bytes, deadline_s: float) -> bytes:
+        # `noun` says what all batches contain: "accounts", "payments", or MESSAGE for those of an ISO 20022 message.
         if self._start.noun == "accounts":
             return (await self._client.create_accounts(_ACCOUNTS.decode(events), deadline_s=deadline_s)).numbers
         if self._start.noun == MESSAGE:

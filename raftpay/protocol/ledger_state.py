@@ -46,6 +46,7 @@ def state_of(node: NodeStatus | Welcome) -> LedgerState:
     """Return the state that a node reports. For an older release, which reports none, derive it from the epoch."""
     if node.standing in _BY_NAME:
         return _BY_NAME[node.standing]
+    # A state that only a later release knows is derived from the epoch too.
     epoch = node.epoch if isinstance(node, NodeStatus) else node  # A Welcome has the fields of the epoch itself.
     if epoch.is_ended:
         return LedgerState.CLOSED

@@ -3,6 +3,8 @@
 A transfer counts in the totals of its value date, or else of the day on which it was booked. planner.py needs those
 days for two decisions. A lost transfer moves to today if its day has been closed since. And a lost closing of a period
 is repeated by itself only if the period ends before `first_different_day`, so that it has the same totals as before.
+
+An argument `then` is a transfer as the old ledger has it, and `now` is one as the new ledger has it.
 """
 
 from collections.abc import Iterable
@@ -49,4 +51,5 @@ class ValueDays:
             self.first_different_day = min(self.first_different_day, self.day_of(record))
 
     def move_to_today(self, ids: Iterable[str]) -> None:
+        # This leaves `first_different_day` as it is. The planner passes the same transfers to `record_difference`.
         self._new_days.update(dict.fromkeys(ids, self.today))

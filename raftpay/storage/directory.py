@@ -85,6 +85,7 @@ class DataDirectory:
 
     def assign(self, cluster_id: str, node_name: str) -> None:
         """Durably write the identity file, which marks the directory as complete and as belonging to this node."""
+        # If root has filled the directory, give the files to the directory's owner, so that the node can use them.
         inherit_owner_below(self.path)
         save_durably(self.disk, IDENTITY_NAME, _encode_identity(cluster_id, node_name))
 
@@ -269,6 +270,7 @@ class DirectorySwap:
 
     def _put_aside(self) -> None:
         """Move the old data to a new folder aside-TIME."""
+        # The data may include a key that reads the backup. Remove it now, because no node cleans up set-aside data.
         forget_history_key(self._disk)
         # The identity file moves out first, so that a partial directory is never taken for a data directory.
         for name in sorted(contents(self._path), key=lambda name: name != IDENTITY_NAME):

@@ -64,6 +64,7 @@ class DirectoryWatch:
             if self._try_put_back():
                 advice = "The journal is intact, and nothing is lost. Start the node again"
             elif self._has_own_identity():
+                # This is the last entry that may have been acknowledged. Unlike `synced_index`, no repair lowers it.
                 note = {"index": self._journal.ever_synced_index, "state": _comparable_state(self._hard_state)}
                 save_durably(self._disk, LOST_FILES_NAME, json.dumps(note).encode())
         raise DataDirectoryError(f"{path / lost} was deleted, replaced or unmounted while the node ran. {advice}")
@@ -80,6 +81,7 @@ class DirectoryWatch:
         """Return the name of a file outside the journal's folder that was deleted or replaced, or "" if none was."""
         if not self._is_in_place(self._lock):
             return LOCK_NAME
+        # The mirror is a copy of the journal's superblock, its small file of metadata.
         if not self._is_in_place(self._journal.mirror_file):
             return self._journal.mirror_file.name
         if not self._has_own_identity():

@@ -81,6 +81,7 @@ def add(
             if node_in_file.zone and client.status().command_version >= SETTINGS_VERSION:
                 zone = zone or node_in_file.zone
         client.add_member(name, peer=peer, client=client_address, is_spare=spare, zone=zone)
+        # After `mark_done`, the command exits with success even if a later step fails, so no script repeats the change.
         settings.mark_done(f"{name} is a member.")
     _print_members(settings)
     later_role = "waits as a spare" if spare else "votes by itself"
@@ -138,6 +139,7 @@ def replace(
     from raftpay.admin.kubernetes.settings import try_load_site  # noqa: PLC0415
     from raftpay_cli.cluster.init import named_hosts  # noqa: PLC0415
 
+    # Lock the folder of the cluster file before reading from it, because this command rewrites files there.
     settings.lock_site()
     kubernetes = try_load_site(settings.config_path().parent)
     ports = tuple(port_options[f"{kind}_port"] for kind in ("peer", "client", "metrics"))

@@ -99,6 +99,7 @@ def _time_options(defaults: AutomationTimes) -> Callable[[Callable[..., int]], C
 
 def _checked_times(time_options: Mapping[str, float]) -> AutomationTimes:
     times = AutomationTimes(**time_options, is_synchronous=False)
+    # A standby promotes itself only after a silence of at least two leases (failover/auto_promotion.py).
     if times.silence_s < 2 * times.lease_s:
         raise click.UsageError(f"--silence: found {times.silence_s:g}, expected two leases: {2 * times.lease_s:g}")
     return times

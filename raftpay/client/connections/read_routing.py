@@ -202,6 +202,7 @@ class FollowerReads:
         """Return whether the follower keeps up, by checking that it answers an empty linearizable lookup in time."""
         try:
             connection = await self._connections.connect(address)
+            # A node is foreign if it has another ledger than the one that the user meant.
             if self._connections.chooser.foreign_reason(connection) is not None:
                 return False
             async with asyncio.timeout(LAG_S_MAX):

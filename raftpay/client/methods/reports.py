@@ -29,6 +29,7 @@ from raftpay.ledger.types import Id
 from raftpay.protocol import BalancesRequest, LedgerClock, Operations
 
 # The cursor of a balance report is "POSITION.NAME": a ledger position, and the previous page's last group in hex.
+# A group's name is printable ASCII, so each of its bytes begins with a digit from 2 to 7.
 _CURSOR: Final = re.compile(r"([0-9a-f-]+)\.((?:[2-7][0-9a-f])+)")
 _SIZES: Final = ListingSizes()
 
@@ -167,6 +168,7 @@ class ReportMethods(ClientCore):
         Raises Rejected if an accounting period has already been closed.
         """
         _, result = await self._ask(Operations.set_day_offset, rows.DayOffsetRequest(minutes), deadline_s=deadline_s)
+        # `result` is a SettingResult, and is 0 if the offset was set.
         if result:
             raise invalid("minutes", "a period is closed, and another offset would change its figures")
 

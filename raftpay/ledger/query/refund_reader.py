@@ -37,6 +37,7 @@ class RefundReader:
         level = yield from self._reversals_of([row])
         total = 0
         sign = 1
+        # Deeper levels are ignored to bound the work. LEVELS_MAX is odd, so that can only overstate the net refund.
         for _ in range(LEVELS_MAX - 1):
             targets = list(level)
             level = {}
@@ -52,6 +53,7 @@ class RefundReader:
         amounts = dict[int, int]()
         sealed_end = self._blocks[0].first
         if old := [row for row in targets if row < sealed_end]:
+            # `targeting` leaves out the rows that nothing on disk targets, so only the others are searched.
             for target in (yield from self._sealed.targeting(old, end=sealed_end)):
                 amounts |= yield from self._sealed_reversals_of(target, sealed_end)
         for block in self._blocks:

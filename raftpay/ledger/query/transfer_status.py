@@ -110,8 +110,10 @@ class TransferStatusReader:
         transfers = self._tables.transfers
         status_of = self._tables.pendings.try_status
         newest = {hold.id: replace(transfers.newest_successor(hold.id) or hold, metadata="") for hold in holds}
-        # A status is None if it has left memory, which means that the hold has ended.
+        # The `link` of a hold's row is its slot in the table of holds. A status is None if it has left memory, which
+        # means that the hold has ended.
         statuses = {row.row: status_of(row.link) for row in newest.values()}
+        # Add the newest rows that are only on disk. Those holds have ended, so `endings` has a row for each of them.
         newest |= yield from self._history.last_successors(holds)
         # The row that ended a hold is needed if the status is unknown, or for the amount that was posted.
         endings = yield from self._history.endings(
@@ -148,6 +150,7 @@ class TransferStatusReader:
                     is_wanted = (account is None or account in sides) and any(map(is_shown, sides))
                     if is_wanted and not take(cells.at(place, rows[place])):
                         return rows[place]
+            # `transfers.open` is the last block, to which new rows are appended. It has nothing to do with open holds.
             if cells is self._tables.transfers.open:
                 break
             yield

@@ -213,6 +213,7 @@ def scope_violation(
     if uses is None:
         return f"{operation.name} concerns all accounts"
     if isinstance(request, CheckedRequest):
+        # The compiled code that checks a request first sets `unchecked_positions` only if it finds no violation.
         has_passed_screening = request.unchecked_positions is not None
         if has_passed_screening:
             return ""  # All its events are in scope. Only checks against the ledger's state can be left.

@@ -77,6 +77,7 @@ class ReadAhead:
 
     def check(self, write: QueuedWrite) -> Slices[None]:
         """Wait for the write's turn, and read its sealed rows. The turn lasts until the write's call is answered."""
+        # An outline may lack the metadata. It still has the ids that the write refers to, which is all that is needed.
         command = read_command(write.command_alone(), is_outline=True)
         # An error must not refuse the write. It recurs when the write is applied, where the node deals with it.
         with suppress(StorageError):

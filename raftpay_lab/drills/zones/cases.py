@@ -159,6 +159,7 @@ def charge_losses(cases: Sequence[ZoneCase], lost_at: Sequence[float]) -> list[Z
     for case in cases:
         case_losses = [at_s for at_s in lost_at if at_s <= case.lasted.end_s or case is cases[-1]]
         lost_at = [at_s for at_s in lost_at if at_s > case.lasted.end_s]
+        # This is how long before the fault the oldest lost payment was acknowledged, or 0 if none was before it.
         age_s = max([0.0, *(case.lasted.start_s - at_s for at_s in case_losses)])
         charged.append(replace(case, lost=len(case_losses), lost_age_s=age_s))
     return charged

@@ -57,6 +57,8 @@ class Fleet:
             try:
                 outcomes = await self.clients[client_number].create_transfers(transfers, deadline_s=deadline_s)
             except (NotCommitted, OutcomeUnknown) as error:
+                # A denial covers the earlier tries too. While one of them has left these ids in doubt, the same client
+                # raises OutcomeUnknown instead of NotCommitted.
                 payment.told = "denied" if isinstance(error, NotCommitted) else "unknown"
             else:
                 outcomes.raise_for_refusal()

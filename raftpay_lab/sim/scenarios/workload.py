@@ -188,6 +188,7 @@ class Workload:
             await first.run_to_completion(self._open_accounts())
             await first.live()
 
+        # Opening the accounts bypasses `next_operation`, but its answer lowers `busy` like any other.
         self.busy += 1
         first.program.begin(open_and_live)
         for payer in others:
@@ -209,6 +210,7 @@ class Workload:
 
     def note_loss(self, program: ClientProcess) -> None:
         """Restart a program with the successor's addresses, once its client has reported lost payments."""
+        # Several payers of one program may report the loss, and only the first report restarts it.
         if program.nodes is not self.successor_addresses:
             program.nodes = self.successor_addresses
             self.schedule.after(0.0, self._restart, program)
