@@ -38,6 +38,7 @@ def in_zone(settings: CliSettings, zone: str, *texts: str | None) -> list[str | 
     """With `--zone ledger`, fetch the ledger's UTC offset, and append it to each of `texts` that names no zone."""
     if zone == "utc" or not any(texts):
         return list(texts)
+    # With `follows_switch`, the client also finds a standby that has taken over, if --address lists it.
     with open_client(settings, follows_switch=True) as client:
         minutes = client.period().offset_minutes
     return [text and with_offset(text, minutes) for text in texts]

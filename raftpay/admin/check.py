@@ -165,6 +165,8 @@ def _query_nodes(nodes: Mapping[str, NodeCheck], timeout_s: float, certificate: 
         digest, node.totals, status = seen
         node.problem = None
         node.digests[digest.index] = digest.digest
+        # `history` is the progress of fetching sealed history, or None once the node has all of it.
         node.lacks_history = status.history is not None
+        # `members_index` is the log entry with the current members. It is 0 while a node is new or being rebuilt.
         node.has_data = status.members_index > 0
         node.notes = journal_notes([status])

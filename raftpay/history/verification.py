@@ -214,6 +214,7 @@ def _summary_problems(disk: Disk, segment: SegmentColumns, manifest: Manifest) -
     """Yield a message if the segment's summary is wrong, because a node that relied on it could accept an id twice."""
     name = summary_name(manifest)
     try:
+        # A summary file may also cover earlier segments. The segment's own summary is the last one in it.
         if disk.exists(name) and decode_summary_file(name, read_whole(disk, name))[-1] != summary_of(segment, manifest):
             yield f"{name}: does not describe the rows of its segment"
     except CorruptionError as error:
@@ -249,6 +250,7 @@ def _add_rows(history: _EarlierRows, transfers: TableColumns) -> None:
     for name in ("debit", "credit", "amount"):
         rows[name] = numbers[name]
     if "hold_total" in numbers:
+        # SUCCESSOR has two bits. `hold_total` is what the row reserves plus all that was captured.
         is_successor = numbers["flags"] & SUCCESSOR == SUCCESSOR
         rows["captured"] = np.where(is_successor, numbers["hold_total"] - numbers["amount"], 0)
     history.rows.append(rows)
@@ -308,6 +310,7 @@ def _successor_problems(history: _EarlierRows, numbers: dict[str, Numbers]) -> I
     totals = numbers["hold_total"]
     is_partial_capture = (flags & (POST | KEEP_REST) == POST | KEEP_REST) & (amounts < numbers["target_amount"])
     # The positions of the rows that need a successor.
+    # An adjustment voids the hold's current row, so it is stored with VOID too.
     changes = np.flatnonzero(is_partial_capture | (flags & (ADJUST | VOID) == ADJUST | VOID))
     if not np.array_equal(changes + 1, np.flatnonzero(flags & SUCCESSOR == SUCCESSOR)):
         yield "some successors of holds are missing, or follow no adjustment or partial capture"

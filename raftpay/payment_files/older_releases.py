@@ -180,6 +180,7 @@ class LegacyAdoption:
 
     async def adopt(self, progress: LegacyProgress, run: FileRun, read: ReadBatches) -> None:
         """Record that `run` continues the work of the first build, unless another command records a run first."""
+        # `base` is the run of a file's first version. So this run counts as a first version, and corrects no other.
         run = replace(run, base=run.number, adopted=_hash_of_name(progress.name))
         await self._register.record_ids(run, (line.id for line in self._lines(read, progress.name)))
         begun = await self._register.begin(run)
@@ -211,6 +212,7 @@ class LegacyAdoption:
                 # The batch is split if the previous line is in the same batch, and only one of the two was sent.
                 progress.has_split_batch |= previous == (line.batch, not is_sent)
                 previous = (line.batch, is_sent)
+                # A transfer from the account FILES is no payment. raftpay writes one of amount 0 to spend an id.
                 if record is not None and record.debit_account != FILES:
                     progress.paid += 1
                     progress.paid_at = max(progress.paid_at, record.timestamp)
@@ -274,6 +276,7 @@ class OlderReleases:
         It is enough if no exact comparison is possible: an older release began `run`, and either did not record its
         unpaid lines or parsed the file differently.
         """
+        # `done_at` is 0 until every line of the run is paid.
         if run.adopted or not (run.sketch or run.done_at):
             return True
         return self._given.is_read_differently and not await self._register.reads_dialects(run)
@@ -285,6 +288,7 @@ class OlderReleases:
         if old_parser is None:
             # Releases up to 0.2.0 could not read this file at all.
             return given
+        # `reads_dialects` says whether a run was begun with the current parser. A run keeps the parser that began it.
         if choice.run.begun_at:
             return given if await self._register.reads_dialects(choice.run) else old_parser
         if choice.earlier and not given.has_ids and not await self._register.reads_dialects(choice.earlier[-1]):

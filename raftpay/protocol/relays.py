@@ -64,6 +64,7 @@ class RelayReport(Struct, frozen=True):
     # The `target` hash that this endpoint had before it was reconfigured. The cluster deletes that old record.
     replaces: Word = ""
     # For how long the previous report let the relay send, or 0 if that time was over when the reply came.
+    # The cluster shows the endpoint as "blocked" once this time has passed since the last stored report.
     sending_s: Annotated[float, Meta(ge=0, le=SENDING_S_MAX)] = SENDING_S_MAX
 
 

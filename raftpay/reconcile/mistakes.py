@@ -10,6 +10,8 @@ back. After that, everything else is brought back, except transfers that may hav
 
 For example, the mistake paid bob, and bob then paid carol. The mistake stays undone. Bob's payment is *withheld*: it is
 left to the operator, and the report offers no command for it.
+
+`then` is a transfer as the old ledger had it. A finding has None there if only the new ledger has the transfer.
 """
 
 from collections.abc import Collection, Sequence
@@ -109,6 +111,7 @@ class MistakeFilter:
             self._record_affected_accounts(then, cause)
         if not is_mistake:
             return _withhold(finding, f"It may have depended on the mistake {cause}", _IF_OWED)
+        # In both cases the new ledger has the mistake, because somebody has made it again.
         if finding.fate is TransferFate.AGAIN or finding.why == REPEATED_TOO_LATE:
             return replace(finding, fate=TransferFate.OTHERWISE, why=_REPEATED)
         return TransferFinding(TransferFate.UNDONE, then) if finding.may_be_owed else finding

@@ -162,6 +162,7 @@ def _batches(items: Iterable[PlanItem]) -> Iterator[list[PlanItem]]:
     for item in items:
         if item.verdict is PlanVerdict.LEFT and item.records:
             is_payment_left = True
+        # An item has no step if it is left to the operator or omitted.
         if item.step is None or (is_payment_left and _marks_file_complete(item)):
             continue
         step_bytes = len(msgspec.msgpack.encode(item.step))
@@ -250,6 +251,7 @@ class _Sender:
         The ledger reports no error for such an id, and does not spend it. But the plan may also have a retry of that
         payment under another id, which would now pay it twice.
         """
+        # The ledger applies nothing from the first refusal on. Each earlier id is now spent, unless it was paid.
         applied_count = next((place for place, result in enumerate(results) if result), len(results))
         return not all(self._new.lookup_refusals([item.ids[0] for item in refused_ids[:applied_count]]))
 

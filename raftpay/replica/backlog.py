@@ -39,6 +39,7 @@ class BacklogReader:
 
         Each command is a log index with its payload. `epoch` is the epoch before the first one.
         """
+        # `read_command` raises ValueError or RecursionError for a malformed command.
         with suppress(StorageError, ValueError, RecursionError):
             yield from self._ledger.cache_rows(map(read_command, self._small_payloads(epoch, commands)))
 
@@ -50,6 +51,8 @@ class BacklogReader:
             size_bytes += len(payload)
             if len(payload) > _COMMAND_BYTES_MAX or size_bytes > _READ_BYTES_MAX:
                 return
+            # An entry may change the epoch, for example by opening the ledger. A ledger that is not open skips plain
+            # commands, and `command` is then None.
             epoch, command = advance(epoch, payload)
             if not command:
                 continue

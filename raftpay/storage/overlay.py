@@ -249,6 +249,7 @@ class SpillDisk:
         drops the file from memory.
         """
         for name in sorted(self._files):
+            # The file may have been removed or replaced while this generator was paused.
             if (file := self._files.get(name)) is not None:
                 if self.disk.free_bytes() < 2 * file.size():
                     raise DiskFullError(f"{name}: no space for its {file.size()} bytes")
@@ -299,6 +300,7 @@ class SpillDisk:
             self._files.pop(new, None)
 
     def remove(self, name: str) -> None:
+        # A file in memory may hide an older one of that name on the disk, which must go too.
         if self._files.pop(name, None) is None or self.disk.exists(name):
             self.disk.remove(name)
 

@@ -165,6 +165,8 @@ class _Callers:
         is_hasty = self._rng.random() < _HASTY_SHARE
         deadline_s = self._rng.uniform(*_HASTY_DEADLINES_S) if is_hasty else DEADLINE_S
         try:
+            # A resend needs no `sent_before`. It goes through the same client, which remembers the ids that it has left
+            # in doubt, and raises OutcomeUnknown for them instead of NotCommitted.
             outcome = await create(transfer, deadline_s=deadline_s)
         except NotCommitted:
             return CallAnswer(Told.FAILED)

@@ -95,6 +95,7 @@ class DashboardTester:
         """Return the test routes, or none if the cluster uses TLS. Call this only after the cluster has started."""
         if self._cluster.config.tls is not None:
             return []
+        # The OpenAPI document leaves these routes out. They must also work when no node answers, to start one again.
         options = {"is_described": False, "writes_ledger": False}
         return [
             route("GET", "/v1/tester", **options)(self._get),

@@ -216,4 +216,5 @@ def findings_of(cases: Sequence[GrayCase]) -> Iterator[DrillFinding]:
 
 def diagnose(addresses: Mapping[str, str]) -> Diagnosis:
     """Query the nodes once and diagnose the cluster's health. `addresses` has their client addresses by name."""
+    # `observe` fetches the nodes' measurements. Its None is the certificate, as the drill's clusters have no TLS.
     return diagnose_cluster(observe(survey_cluster(addresses, timeout_s=ANSWER_TIMEOUT_S), None), time.time())

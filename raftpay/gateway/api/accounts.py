@@ -2,7 +2,8 @@
 
 A handler's signature declares its query, body and reply, and its docstring goes into the OpenAPI document (routes.py).
 `call.id` is the account's id in the path. A write usually gets the stored record back from the node (`returned`), and
-otherwise looks it up (`read_back`).
+otherwise looks it up (`read_back`). Both give the record with its currency units. `is_quick` marks a route that
+handles only one record, and so takes little time.
 """
 
 from typing import Annotated, Literal

@@ -71,6 +71,7 @@ def open_lookup(file: DiskFile, read_cache: ReadCache) -> "LookupFile":
     """Return a reader for a lookup file of either layout. Raises CorruptionError if its header is damaged."""
     header, start = read_header(file, header_pages := PagedFile(file))
     pages = PagedFile(file, read_cache)
+    # The header was read past the cache. That read found the first page's checksum, which seeds those of all others.
     pages.first_crc = header_pages.first_crc
     return (ColumnarLookup if header.records is None else RowMajorLookup)(pages, header, start)
 
@@ -89,6 +90,7 @@ class LookupFile(ABC):
         self._heads: Sequence[int] | None = None
         # The client names read so far for the column `caller`, by the number under which the rows refer to them.
         self._caller_names: dict[int, str] = {}
+        # A segment's first table has the transfers. The header has a field for each of its number columns.
         stored = dict(zip(tables_of(header.manifest.version)[0].numbers, header.fields, strict=True))
         # A column that was introduced after the segment was written reads as 0 in every row.
         self._fields = _NO_FIELDS | stored | (header.records.fields if header.records else {})
@@ -248,6 +250,7 @@ class LookupFile(ABC):
         """
         if not self.header.sections[section].size:
             return [""] * len(places)
+        # This shortcut reads the previous string's end too, so it cannot serve place 0.
         if len(places) == 1 and places[0]:
             start, end = _TWO_ENDS.unpack(self._read(ends, 4 * places[0] - 4, 8))
             return [self._read(section, start, end - start).decode()]

@@ -160,6 +160,8 @@ class PagedFile:
         if self.first_crc is None:
             self.pages(0)  # Reading page 0 sets `first_crc`, without which no other page can be verified.
         if self.descriptor is not None:
+            # `may_wait` is False while a read is only attempted, and must not wait for the disk (read_cache.py).
+            # `first_crc` is known by now, and `or 0` is only for the type checker.
             pieces = native.sealing.pieces(self.descriptor, self.first_crc or 0, spans, self._read_cache.may_wait)
             if pieces is not None:
                 return pieces

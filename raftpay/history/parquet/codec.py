@@ -180,6 +180,7 @@ def _page_head(encoding: Value, count: int, size_unpacked: int, size: int) -> by
     # DataPageHeader: 1 num_values, 2 encoding, 3 and 4 the encodings of definition and repetition levels.
     data_header = struct({1: int32(count), 2: encoding, 3: _RLE, 4: _RLE})
     # PageHeader: 1 type, 2 uncompressed_page_size, 3 compressed_page_size, 5 data_page_header.
+    # `struct` returns a Thrift type code and the bytes. The file gets only the bytes.
     return struct({1: _DATA_PAGE, 2: int32(size_unpacked), 3: int32(size), 5: data_header})[1]
 
 

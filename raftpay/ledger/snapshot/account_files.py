@@ -194,6 +194,7 @@ class AccountFileWriter:
         if not old.open_serial:
             return old.groups, starts, set()
         base_bytes = [max(group.base.size_bytes, _BASE_BYTES_MIN * self._size) for group in old.groups]
+        # Closing a file rewrites at least one whole base. So the file must be large enough to pay for that by rule 3.
         closed_bytes_min = max(sum(base_bytes) // _CHANGE_FILES_PER_BASES, min(base_bytes) // _REWRITTEN_PER_BYTE)
         size_bytes = old.changes[old.open_serial].size_bytes
         if old.starts and size_bytes < closed_bytes_min:
@@ -221,6 +222,7 @@ class AccountFileWriter:
     def _changed(self, number: int, start: Moment) -> _Changed:
         rows = self._rows(number)
         paid = array("i")
+        # Opening balances change only when the oldest boundary moves, and only in a group that had begun by then.
         if self._opening.number != start.opening and rows.start < len(self._opening):
             paid = self._opening.changed_since(start.opening, rows.start, rows.stop)
         return _Changed(paid, self._now.changed_since(start.now, rows.start, rows.stop), start)

@@ -170,6 +170,7 @@ class LedgerTables:
     @property
     def first_row_of_new_accounts(self) -> int:
         """Return the value that an account gets in `Accounts.first_rows` if it is opened now."""
+        # That column says how many rows the ledger had when each account was opened. It is 0 before command version 4.
         return 0 if self.v4_start is None else len(self.transfers)
 
     def open_account(self, event: Account, created_at: int) -> None:
@@ -212,6 +213,7 @@ class LedgerTables:
         """
         transfers = self.transfers
         accounts = self.accounts
+        # TAKE_REST asked the rules to compute the amount. The row stores that amount, and not the flag.
         flags = event.flags & ~TAKE_REST
         block = transfers.open
         row = block.first + len(block.ids)
@@ -220,8 +222,10 @@ class LedgerTables:
         target_amount = 0
         assert debit != credit
         assert amount >= 0
+        # Existing views of the accounts must keep seeing the values from before this change (account_views.py).
         accounts.save(debit)
         accounts.save(credit)
+        # KINDS has the flags of a hold, a capture, a void, an expiry and a reversal. Any other row is a plain payment.
         if flags & KINDS:
             if target is not None and not flags & PENDING:
                 _assert_fits_target(target, flags, debit, credit, amount)
@@ -234,6 +238,7 @@ class LedgerTables:
                 self.pendings.count_empty_hold(debit, credit, step)
         else:
             self._move(debit, credit, (0, amount))
+        # A row that is forced, or that ends or continues a hold, may leave an account beyond its limit.
         if amount and not flags & UNLIMITED:
             self._assert_within_limits(debit, credit)
         self._register_row(row, event.id, flags, timestamp)
@@ -482,7 +487,10 @@ def _assert_fits_target(target: LedgerRow, flags: int, debit: int, credit: int, 
 
 
 def _change_in_empty_holds(flags: int, amount: int, reserved: int) -> int:
-    """Return 1 if the row opens a hold of amount 0, -1 if it ends one, and otherwise 0."""
+    """Return 1 if the row opens a hold of amount 0, -1 if it ends one, and otherwise 0.
+
+    No balance shows such holds. They are counted because they can still be raised, and so prevent a permanent closure.
+    """
     if flags & PENDING:
         return 0 if amount else 1
     return -1 if flags & ENDING and not reserved else 0

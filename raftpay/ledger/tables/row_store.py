@@ -167,7 +167,7 @@ class RowStore:
 
     @property
     def failed_count(self) -> int:
-        """Return the number that the next failed id will get."""
+        """Return the number that the next *failed id* will get, which is the spent id of a refused transfer."""
         return self.open.first_failed + len(self.open.failed)
 
     def add_block(self, block: RowBlock) -> None:
@@ -241,6 +241,7 @@ class RowStore:
     def note_ended(self, pending: LedgerRow, count: int) -> None:
         """Record that a hold has ended (`count` is 1) or was reopened (-1), so that ended holds can be freed."""
         if pending.row < self.firsts[0]:
+            # Only retained holds are counted. The `link` of a hold's row is the hold's number.
             self.retained.note_ended(pending.link, count)
 
     def open_pending(self, slot: int) -> LedgerRow:

@@ -131,6 +131,8 @@ class IsoMessage:
         self._now = clock.now
         self._zone = clock.zone
         # The time zone in which a date is read to decide whether it has come.
+        # It differs from `_zone` only if the ledger has no time zone set. It is then UTC or this machine's, whichever
+        # reaches a new day first.
         self._due_zone = due_clock(clock).zone
         # The message's creation time and the hash of its MsgId. `_read_header` sets both.
         self._created = self._now
@@ -234,6 +236,8 @@ class IsoMessage:
         # The fields are joined with NUL, which XML cannot contain, so different payments never give the same string.
         content = f"{transfer.debit_account}\0{transfer.credit_account}\0{amount}\0{currency}\0{transfer.reference}\0"
         self._content.update(f"{transfer.id}\0{content}{identifiers.end_to_end_id}\0".encode())
+        # Only in a pain.001 may different payments share an identifier. In other messages it is the transfer's id, so
+        # the content is left out, and any repetition counts.
         self._repeats.see(_identity(kind, transfer, identifiers), content if kind == ORDER else "")
         return transfer, identifiers
 
@@ -252,6 +256,7 @@ class IsoMessage:
 
     def _begin_block(self, block: Fields) -> None:
         """Read the values that all payments of a pain.001's block share."""
+        # TRA is a credit transfer for which the debtor also asks for an advice. The third method, CHK, is a cheque.
         if block.get("PmtMtd") not in ("TRF", "TRA"):
             refuse("FF01", block, "PmtMtd", "TRF, a credit transfer")
         debtor = read_account(block, "DbtrAcct")

@@ -56,6 +56,7 @@ class TokenTracker:
         """Return the caller with the rights that it has now. It has none if its access was revoked or has expired."""
         entry = self._ledger.access.get(caller.name)
         if entry is None:
+            # A caller that is not in the access list keeps the rights of its certificate.
             return caller
         if (expires_at := entry.expires_at) and expires_at <= self._now_ns():
             return Caller(caller.name, frozenset())
@@ -65,6 +66,7 @@ class TokenTracker:
         """Return why this caller has no access any more, or "" if it still has."""
         if self.current(caller).operations:
             return ""
+        # The expiry is stored in the entry's role, which a revocation empties. So an entry with an expiry has expired.
         if expires_at := self._ledger.access[caller.name].expires_at:
             return f"the access of {caller.name} expired at {utc_text(expires_at)} UTC: ask an admin for another token"
         return f"{caller.name} {ACCESS_REVOKED}"

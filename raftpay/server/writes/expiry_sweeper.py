@@ -67,6 +67,7 @@ class ExpirySweeper:
         if self._timer is not None and self._due_ns <= due_ns:
             # Keep the timer, although it will fire too early. That is cheaper than setting it again after each command.
             return
+        # A ledger that is not open, such as a restored one before `raftpay open`, would skip the command.
         if self._raft.role == LEADER and self._machine.epoch.is_open:
             self._sweep_or_wait(due_ns, is_disputed=is_disputed)
 

@@ -25,6 +25,7 @@ class HistoryGate:
         self._ledger = ledger
 
     def try_pass(self, write: QueuedWrite) -> bool:
+        """Return whether the write may pass at once. If not, admission.py calls `check`."""
         return not self._archive.is_partial
 
     def check(self, write: QueuedWrite) -> Slices[None]:

@@ -130,6 +130,7 @@ class CommandProposer:
         if is_empty and self.report_full_disks() and not self._raft.dispute:
             return False
         # A command that repeats the current epoch only records a request, and must not advance the ledger's time.
+        # A caller passes the current epoch to record a request in a closed ledger, which skips plain commands.
         repeats_epoch = new_epoch is not None and new_epoch.is_same(self._machine.epoch)
         event_count = sum(map(_event_count_of, batch))
         requests = list(map(_request_of, batch))
@@ -214,6 +215,7 @@ class CommandProposer:
             self.refuse(batch, self._lifecycle.closed_error())
             return
         if not self._lifecycle.may_acknowledge():
+            # The command is applied here, but a successor may lack it. This error means that the outcome is unknown.
             self.refuse(batch, LeadershipLostError("it is in the log, but another cluster may have replaced this one"))
             return
         assert len(results) == len(batch)

@@ -72,6 +72,7 @@ def agreement(evidence: SystemEvidence) -> list[DrillFinding]:
             record = records.get(line.id)
             # An ISO 20022 payment has another id in the ledger than at the shop, so compare it under the ledger's id.
             tally.compare_record(line if record is None else line._replace(id=record.id), record)
+            # A hold or a void moves no money, so it is left out of the sums.
             if request.moves:
                 tally.count(line)
     request_by_id = {line.id: request for request in evidence.told for line in request.lines}
