@@ -46,6 +46,7 @@ def observe(view: ClusterSurvey, certificate: Path | None, known: Sequence[Obser
 
 def _with_samples(known: ObservedNode, seen: SurveyedNode, certificate: Path | None) -> ObservedNode:
     """Return `known` updated with the status from the survey, and with the samples that it does not have yet."""
+    # The second argument of `with_status` is the error with which the node has answered. A node that is down gave none.
     node = replace(known, address=seen.address).with_status(
         seen.status, "" if seen.is_down else seen.problem, time.time(), dns_problem(seen.address)
     )

@@ -58,6 +58,7 @@ def inspect(
                 return BackupFinding(history, str(error), "its backup could not be read")
             finding = BackupFinding(history, str(error))
         # Look at the backup again, to tell real damage from an expiry during the check.
+        # With `is_whole=False`, only what a restore of each cluster's latest state needs is loaded.
         present = {other.bootstrap_id: other for other in backups.histories(history.cluster_id, is_whole=False)}
         current = present.get(history.bootstrap_id)
         if current is None:
@@ -94,8 +95,10 @@ def check_present(backups: BackupRepository, history: BackupHistory) -> str | No
     if recipe.snapshot is None:
         return None
     snapshot_object = _snapshot_object(history, recipe.snapshot)
+    # A large object is stored in pieces. `listed` has those that are known to exist, so here all are looked up.
     backups.objects.check_piece(snapshot_object, listed=())
     try:
+        # With `reads_all=False`, only the snapshot's beginning is read, and the rest is not verified.
         files = list(backups.snapshot_header(history, recipe.snapshot, reads_all=False).files)
     except NoIdentityError:
         return "the files that its encrypted snapshot names were not looked for. Add --identity for that"
@@ -106,6 +109,8 @@ def check_present(backups: BackupRepository, history: BackupHistory) -> str | No
     # `stored_pieces` expects the snapshot itself as the last item. Its pieces were checked above, so its size and
     # digest do not matter here.
     needed[snapshot_object] = StateFile(snapshot_object, 0, b"")
+    # With `is_thorough=False`, no file's list of pieces is downloaded. Where that list is unknown, the pieces are only
+    # counted.
     if missing := incomplete_files(backups.objects, needed, stored_pieces(backups, needed), is_thorough=False):
         raise CorruptionError(f"the backup lacks {len(missing):,} of its snapshot's files, first {missing[0]}")
     return None
@@ -118,6 +123,7 @@ def _snapshot_object(history: BackupHistory, snapshot: SnapshotObject) -> str:
 
 def check_restorable(backups: BackupRepository, history: BackupHistory) -> None:
     """Rebuild the ledger up to the last entry, as a test."""
+    # None puts the temporary folder in the system's default place.
     with rebuild_ledger(backups, _last_recipe(history), None, WindowSizes()):
         pass
 

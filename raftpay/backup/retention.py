@@ -113,6 +113,7 @@ def _obsolete_groups(
 
     A group ends early if its listing fails. That error is added to `failures`.
     """
+    # `is_whole=False` loads only what a restore of each cluster's latest state needs. `_groups_of` loads the rest.
     all_backups = [backup for backup in repository.histories(cluster_id, is_whole=False) if backup.states]
     if unwanted is not None:
         _check_removable(all_backups, unwanted, now_ns)

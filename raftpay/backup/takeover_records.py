@@ -148,6 +148,7 @@ class SuccessorRecord:
 
     def successor_place(self, url: str) -> str:
         """Return the location whose marker a successor needs to keep the lineage."""
+        # Keeping the lineage tells programs that no acknowledged payment was lost.
         return self._place(url, self._store.endpoint_host())
 
     def _place(self, url: str, host: str) -> str:

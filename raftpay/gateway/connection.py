@@ -65,7 +65,8 @@ class ReplyStream:
             # Without chunks, only closing the connection tells the reader where the body ends.
             request.keep_alive = False
             self._connection.reset_on_close(is_on=True)
-        # If the caller still holds its body back, nobody can tell where its next request would begin.
+        # If the caller still holds its body back until it gets a "100 Continue", it may or may not send that body now.
+        # So nobody can tell where its next request would begin.
         request.keep_alive &= not request.awaits_continue
         head = _encode_head(int(time.time()), request.version, request.keep_alive, status, *headers.items())
         self._connection.write(head + b"\r\n")
@@ -144,8 +145,10 @@ class HttpConnection(asyncio.Protocol):
         self.scheme = "https" if transport.get_extra_info("sslcontext") else "http"
         self._set_option(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         self._set_option(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        # `_by_token` has all open connections. To make room, it closes the oldest one of the token that has the most.
         if len(self._by_token) >= self._connections_max:
             self._by_token.make_room()
+        # The connection counts under the token "" until a request has shown its own.
         self._by_token.assign(self.transport)
         self._idle_timer = self._loop.call_later(self._idle_s_max, self._check_idle)
         self._tasks[self] = task = self._loop.create_task(self._serve())

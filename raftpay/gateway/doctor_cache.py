@@ -31,6 +31,7 @@ class _CachedExamination:
 
 class DoctorCache:
     def __init__(self) -> None:
+        # The gateway caches its clients by token, and never shares one between tokens. So a client stands for a token.
         self._cached: dict[AsyncClient, _CachedExamination] = {}
 
     async def examine(self, client: AsyncClient) -> Examination:
@@ -49,6 +50,7 @@ class DoctorCache:
 
 async def _examine(doctor: Doctor, client: AsyncClient) -> Examination:
     diagnosis = await doctor.examine()
+    # A node has a `refusal` if it answered with an error instead of its status.
     if any(node.refusal for node in doctor.nodes):
         # Raise the real error if the token was revoked. The diagnosis would only say that the nodes do not answer.
         await client.status()

@@ -59,6 +59,7 @@ def derive(
             # A small segment needs little memory, so let the next thread read now.
             turn.close()
         name = lookup_name(manifest)
+        # `is_row_major` chooses the newer layout, which releases before 0.5.0 cannot read (index/lookup_format.py).
         run_steps(publish(disk, name, encode_lookup(segment, manifest, files, is_row_major=is_row_major)))
         name = run_name(range(manifest.number, manifest.number + 1))
         run_steps(publish_run(disk, name, *segment_run(hasher, segment, manifest)))
@@ -110,7 +111,7 @@ class BackgroundDeriver:
         """
         for manifest in manifests:
             if not isinstance(self._disk, RealDisk):
-                yield manifest
+                yield manifest  # `Archive.take_in` itself builds the files that a segment lacks.
                 continue
             if self._threads is None:
                 give_back_memory()

@@ -32,6 +32,7 @@ def die_with_parent(parent_pid: int, guarded: int) -> None:
         raise LocalClusterError(f"prctl(PR_SET_PDEATHSIG) failed: {os.strerror(ctypes.get_errno())}")
     if os.getppid() != parent_pid:
         raise LocalClusterError(f"the supervisor (process {parent_pid}) has gone: not starting without it")
+    # The parent waits for this before it pauses the node, because a node that is paused earlier could outlive it.
     os.close(guarded)
 
 

@@ -282,6 +282,7 @@ class Token(Request, frozen=True):
 class Greeting(Request, frozen=True):
     """The client's handshake. It states the lineage of the ledger that the client knows, or None if it knows none."""
 
+    # raftpay's own client never sends None. Until it knows a ledger, it sends NO_LINEAGE (live_ledger.py).
     lineage: Unsigned | None = None
 
 

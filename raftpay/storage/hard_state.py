@@ -182,7 +182,7 @@ class HardStateFile:
         try:
             save_durably(self._disk, HARD_STATE_NAME, _encode(body))
         except DiskFullError:
-            raise
+            raise  # `save_durably` raises this only while the old file is untouched, so a later save is safe.
         except StorageError as error:
             self._failure = error
             raise

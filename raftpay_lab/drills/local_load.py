@@ -109,7 +109,7 @@ class LocalLoad:
         deadline_s = self._options.deadline_s
         self._say(f"The load has ended; waiting up to {deadline_s:g} s for the last answers and the nodes")
         self._show_events_until(lambda: payers.has_ended, deadline_s)
-        payers.check()
+        payers.check()  # This raises the error that ended the load, if there is one.
         # If all payments were answered, wait until every running node has caught up too.
         self._show_events_until(
             lambda: self._running_nodes() <= self._up_to_date_nodes().keys(), deadline_s if payers.has_ended else 0

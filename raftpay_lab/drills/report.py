@@ -292,6 +292,7 @@ def conclude(drill_log: DrillLog) -> DrillReport:
         step_after_s = {name: at - struck_at for name, at in drill_log.moments.items()}
         recovery = RecoveryTimes(**{f"{name}_s": step_after_s.get(name) for name in _PHASES})
         struck_s = struck_at - origin_s
+        # A mark's kind selects its colour and symbol. The kinds are named after the steps of the demo.
         marks.append(ChartMark(MarkKind.KILLED, struck_s, drill_log.disaster))
         if (paid_s := recovery.first_payment_s) is not None:
             marks.append(ChartMark(MarkKind.CAUGHT_UP, struck_s + paid_s, "first payment"))

@@ -220,6 +220,7 @@ def _result_json(cluster_check: ClusterCheck | None, deep_result: "DeepCheck | N
 
 def _exit_code(cluster_check: ClusterCheck | None, deep_result: "DeepCheck | None") -> ExitCode:
     """Return REFUSED if a check found a problem, NOT_COMMITTED if too little could be checked, and otherwise OK."""
+    # All commands share these names. NOT_COMMITTED is the exit code 4, which says that it is safe to run this again.
     if cluster_check is not None and not cluster_check.is_good:
         return ExitCode.REFUSED
     if deep_result is not None and deep_result.archives and not deep_result.is_good:

@@ -104,7 +104,8 @@ class S3Requests:
         is_large = len(data) > _SMALL_BYTES_MAX
         # A large upload takes as long as the link needs, so it is not timed, and never counts as late.
         times = None if is_large else self._puts
-        # A repeated write is safe, because no object is replaced.
+        # A repeated write is safe, because no object is replaced. The repeat may be refused because the first attempt
+        # has created the object, which bucket.py allows for.
         self._send(
             lambda client: obstore.put(client, name, data, mode="create"),
             times,
@@ -168,6 +169,7 @@ class S3Requests:
     def _attempt(self, request: Callable[[S3Store], _Answer], kind: _ClientKind) -> _Answer:
         """Send the request once. If no reply comes while DNS is in trouble, the error says so."""
         trouble = self._names.look_for_trouble()
+        # Our proxy helps only if it has addresses to dial, from a late or an earlier answer of DNS.
         is_proxied = trouble is not None and trouble.has_addresses and not self._names.needs_users_proxy
         try:
             with _library_errors():

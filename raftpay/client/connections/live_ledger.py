@@ -182,6 +182,7 @@ def undecided_reason(node: Welcome, others: Iterable[Welcome]) -> str | None:
     Another cluster may have been restored from this node's ledger, and have no leader yet. That cluster cannot say
     whether it has taken over. If it has, a client that chose this node's ledger now could never write again.
     """
+    # In a MAYBE_STALE state, a node answers queries although another cluster might have the live ledger.
     if state_of(node) not in MAYBE_STALE:
         return None
     for other in others:
@@ -202,6 +203,7 @@ def welcome_of(status: NodeStatus) -> Welcome:
         **epoch_fields,
         standing=state.value,
         founding_id=status.founding_id,
+        # A status without ancestors still names the cluster that its ledger was restored from, or else 0.
         ancestors=status.ancestors or (epoch.origin_id,),
         leader_address=status.leader_address or "",
         is_ready=status.is_ready,

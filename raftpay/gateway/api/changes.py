@@ -134,6 +134,7 @@ def try_outage_event(request: HttpRequest, path: str, problem: Problem) -> HttpR
     A browser's EventSource gives up permanently on any other status, but reconnects after a stream that ends.
     """
     is_stream = (request.method, path) == ("GET", _STREAM_PATH) and _EVENT_STREAM in request.headers.get("Accept", "")
+    # An outage is a server error after which the same request may be sent again, which "same_id" says.
     if not is_stream or problem.status < 500 or problem.retry != "same_id":
         return None
     # Send the reader's last event id back. Otherwise a browser would forget it, as the HTML standard requires.

@@ -86,6 +86,7 @@ def fill(blocks: Blocks, first: int, hashes: Fingerprints, shape: tuple[int, int
     fractions = hashes >> 31 & 0xFFFFFFFF
     state = hashes.copy()
     numbers = np.where(hashes >> 63, id_blocks + (fractions * other_blocks >> 32), fractions * id_blocks >> 32)
+    # `bits` has one item for each bit of `blocks`, and `starts` has the position there of each key's block.
     starts = (numbers.view(np.int64) - first) * 8 * BLOCK_BYTES
     bits = np.zeros(len(blocks) * 8 * BLOCK_BYTES, np.bool_)
     for _ in range(_BITS_PER_KEY):

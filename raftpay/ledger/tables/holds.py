@@ -45,6 +45,7 @@ NEVER: Final = 0
 
 def expiry_of(pending: LedgerRow) -> int:
     """Return when the hold expires, in nanoseconds since the epoch, or NEVER."""
+    # Only a row that continues a changed hold stores its deadline. For any other, it follows from the timeout.
     return pending.expires_at or deadline(pending.timestamp, pending.timeout_s)
 
 
@@ -163,6 +164,7 @@ class PendingTable:
     def roll_back_open(self, pending: LedgerRow) -> None:
         status = self.statuses.pop()
         assert status == PENDING_OPEN
+        # Every hold with a deadline has a timeout. A row that continues a hold gets the remaining seconds, rounded up.
         if pending.timeout_s:
             self.deadlines.roll_back(pending.link)
         self.open_count -= 1

@@ -122,6 +122,8 @@ class TableSource(LineSource):
         if id_at is not None and may_lack_ids and column_key(columns.names[id_at]) != "id":
             del columns.places["id"]
         self.has_ids = "id" in columns.places
+        # Generated ids contain line numbers, which start at 2. So those of a table without a header (line 0) are
+        # shifted by 1.
         self.shift = int(columns.line == 0)
         self.lines = max(self.copy.lines if self._csv else 0, self._survey.last.line) + self.shift
         # Under other options, such as --map or --set, the same bytes are other payments.
@@ -129,6 +131,7 @@ class TableSource(LineSource):
             self.content = digest(self.copy.content + layout_options)
         if self._key:
             self._use_key(self._key)
+        # This says whether the parser of release 0.2.0 (`legacy_reading`) may read some line differently.
         self.is_read_differently = bool(layout_options) or any(map(is_metadata_column, columns.places))
         if self.copy.is_pipe:
             # A pipe has no file name, so derive one from its first data row. A later, longer copy gets the same name.
@@ -196,6 +199,7 @@ class TableSource(LineSource):
 
     def widest_reading(self) -> LineSource:
         widest = copying.copy(self)
+        # Without verdicts, this reader also yields the rows that are left out as totals, notes or doubtful.
         widest._verdicts = RowVerdicts()
         return widest
 
@@ -374,6 +378,7 @@ class TableSource(LineSource):
         except money.AmountError as error:
             result = "overdraft_limit_invalid" if columns.amount == "overdraft_limit" else "amount_invalid"
             raise LineError(result, "AM12", f"{columns.amount}: {error}") from error
+        # MINOR names a column of amounts in minor units, which takes the place of `amount`.
         fields["amount" if columns.amount == MINOR else columns.amount] = amount_cell
 
     def _tidy(self, fields: dict[str, str]) -> None:
@@ -432,6 +437,7 @@ class TableSource(LineSource):
         """Yield phrases that tell the user where the values come from, and which columns and titles are not read."""
         columns = self._columns
         for name, place in columns.places.items():
+            # Names with the prefix KEY are the columns of --key, which are described together below.
             if column_key(columns.names[place]) != column_key(name) and not name.startswith(KEY):
                 yield f"{name} from {columns.names[place].strip()!r}"
         if self._key:

@@ -160,6 +160,7 @@ def optional(element: str, value: str, length_max: int = ID_LENGTH_MAX) -> str:
 
 def short_id(ledger_id: str) -> str:
     """Fit a ledger id into 34 characters: keep it if it is short, drop the hyphens of a UUID, or else hash it."""
+    # The result serves as an account's id and as a payment's reference, so the lower of their two limits applies.
     if len(ledger_id) <= ACCOUNT_LENGTH_MAX:
         return ledger_id
     return ledger_id.replace("-", "") if _UUID.fullmatch(ledger_id) else digest(ledger_id)

@@ -160,6 +160,7 @@ class Snapshotter:
         """Return the bytes of log that a restart would replay, plus `entry_bytes` for each entry."""
         journal = self.compaction.journal
         index = self.index
+        # The extra bytes stand for the time that each entry takes to replay, however small it is.
         return journal.bytes_after(index) + (journal.last_index - index) * self.options.entry_bytes
 
     @property
@@ -276,7 +277,8 @@ class Snapshotter:
             if serves_request:
                 self._request_reason = None
             self._adopt(written.info)
-            # A table file may have been found damaged just after this snapshot chose to build on it.
+            # A table file may have been found damaged just after this snapshot chose to build on it. A file that
+            # is `in_use` is left out: the ledger reads it from the disk, so no snapshot could replace it from memory.
             damaged = self.store.tables.damaged - self.store.tables.in_use
             for file in written.info.header.table_files:
                 if file.name in damaged:

@@ -343,7 +343,8 @@ class FollowerProgress:
         """Record an acknowledgement: stop probing, and take the messages up to `match_index` out of the window."""
         self.match_index = max(self.match_index, match_index)
         if self.is_probing and self.in_flight:
-            # Continue after the probe's entries. The follower has them, even if it has not fsynced them yet.
+            # Continue after the probe's entries, although the reply covers only what the follower has fsynced. If the
+            # follower lacks them after all, it rejects the next message, and probing begins again.
             last_sent_index, _ = self.in_flight[-1]
             self.next_index = last_sent_index + 1
         self.is_probing = False

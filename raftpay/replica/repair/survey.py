@@ -58,6 +58,8 @@ class Inventory:
     @property
     def first_gap(self) -> Gap | None:
         """Return the first entry after `base` that the journal lacks, or None if it lacks none."""
+        # The term matters if the log's end is lost. Only a peer that has an entry of this node's current term may then
+        # supply the lost entries.
         return self.journal.first_gap(self.base, self.hard_state.term)
 
     def survey(self) -> Survey:

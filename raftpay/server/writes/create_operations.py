@@ -44,6 +44,7 @@ class CreateOperations:
         # on a ready leader, whose ledger is current.
         is_fully_checked = request.unchecked_positions == [] and self._raft.is_ready
         prefix = ""  # With "", the write skips scope_check.py.
+        # Only the access list can limit a caller to a prefix, so an empty list leaves nothing to check.
         if access and not is_fully_checked:
             prefix = with_current_rights(call.caller, access).accounts
         self._group_commit.submit(call, request, prefix=prefix)
@@ -72,7 +73,7 @@ class CreateOperations:
                 f"{call.caller.name} may not send FORCED transfers: that requires a token from "
                 "`raftpay access add NAME --role payer --with force`",
             )
-        return not call.is_open
+        return not call.is_open  # A call is open until it is answered or refused.
 
     def _try_refuse_dates(self, call: Call) -> bool:
         """Refuse the call if its caller lacks the right to send value dates, and return whether it was refused.

@@ -122,11 +122,13 @@ class ArmedStandby:
     def _set_store_health(self, *, is_sound: bool) -> None:
         """Turn the random failures of the standby's route to the store off (`is_sound`) or on."""
         if (cluster := self._standby()) is not None:
+            # A `healthy_weight` of 0 means that this run has no random failures at all.
             cluster.world.site.route.is_sound = is_sound or not self._backup.scenario.healthy_weight
 
     def _poll(self, on_decided: Callable[[], None]) -> None:
         """Check rule 1 when the standby's decision appears in its record, and track how long it has been blocked."""
         now_s = self._schedule.now_s
+        # `read` returns the record's number and its content.
         if self.decided_s == math.inf and (evidence := self.record.read()[1].evidence):
             self._trace.note("the standby has decided", evidence)
             self.decided_s = now_s
@@ -147,6 +149,8 @@ class ArmedStandby:
         """Return whether the standby reports an obstacle to its promotion, other than the primary's unexpired lease."""
         leader = None if (cluster := self._standby()) is None else leader_of(cluster.members)
         if leader is None or leader.process is None or leader.process.replica.machine.epoch.is_open:
+            # A standby that does not exist cannot promote itself. One that has no leader just now, or has opened its
+            # ledger already, is not held back.
             return cluster is None
         info = leader.process.node.service.reporter.following()
         if info is None or info.arming is None:

@@ -93,6 +93,7 @@ class ApplicationGenerator:
 
     def __init__(self, seed: int, client_history: ClientHistory) -> None:
         self.rng = random.Random(f"applications {seed}")
+        # Whether this run sends such requests. The caller checks that, and `draw` does not.
         self.are_used = self.rng.random() < APPLICATION_SHARE
         self._client_history = client_history
         self._sent: list[Transaction] = []
@@ -164,10 +165,13 @@ class ApplicationGenerator:
         return rng.choice(asks)
 
     async def _retry_transaction(self, client: AsyncClient) -> None:
+        # Once a cluster has taken over without the latest payments (`has_lost_writes`), a retry may rightly get another
+        # answer. So neither this method nor the next one retries then.
         if (
             transaction := self._client_history.last_transaction
         ) is not None and not self._client_history.has_lost_writes:
             self._client_history.note_repeat(legs_of(transaction))
+            # `by_outcome` records the answer, and checks it against the earlier one.
             self._client_history.by_outcome(transaction, await client.create_transaction(transaction))
 
     async def _retry_refused(self, client: AsyncClient) -> None:
@@ -193,6 +197,7 @@ class CardGenerator:
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(f"cards {seed}")
+        # Whether this run sends such requests. The caller checks that, and `draw` does not.
         self.are_used = self.rng.random() < CARD_SHARE
         # The ids of the holds and payments that were sent, whether or not they succeeded. "nothing" is an id that does
         # not exist.
