@@ -66,6 +66,8 @@ def _node_to_read(settings: CliSettings) -> str:
     given = settings.use_given_addresses()
     if len(given) == 1:
         return given[0]
+    # These are the members, with the one that has applied the most entries first. If none of them is left below, the
+    # first address of --address or of the cluster file is taken.
     ranked = settings.addresses()
     if given:
         ranked = [address for address in ranked if address in given]

@@ -56,6 +56,7 @@ def check_backup(survey: DiskSurvey, target: str, identity: Path | None, *, to_i
     try:
         backups = open_backups(target, identity)
         try:
+            # `is_whole=False` loads only what is needed to restore the backup's latest state.
             history = backups.history(survey.cluster_id, survey.founding_id, is_whole=False)
         except Rejected:
             return BackupCheck(target, BackupReach.ABSENT, "it has no backup of this cluster")
@@ -84,6 +85,8 @@ def _compare_with_disks(
     survey: DiskSurvey, backups: BackupRepository, history: BackupHistory
 ) -> tuple[BackupReach, str]:
     """Return how far the backup reaches beyond the disks, and a clause that says so to the operator."""
+    # `end` is the last entry that the backup should be able to restore. Its `last_index` is higher if blocks follow a
+    # gap.
     end = history.end
     best = survey.best
     if history.successor:

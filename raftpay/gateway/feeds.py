@@ -69,6 +69,7 @@ class _Feed:
 
     async def _follow(self) -> None:
         try:
+            # The special cursor "end" asks for the position after the newest event.
             self._set_end(await self._fetch_page("end"))
             self._wake()
             while self._loop.time() - self._last_read_s < _IDLE_S_MAX:
@@ -127,6 +128,7 @@ class _Feed:
             return self._end_page
         if after in self._cached_after:
             events, offset = self._cached_after[after]
+            # The page may have been the last when it was cached, but others may have followed it since.
             return replace(events, changes=events.changes[offset:], bodies=events.bodies[offset:], is_end=False)
         task = self._older.get(after)
         if task is None:
@@ -170,6 +172,7 @@ class Feeds:
         feed = self._feeds.get(key := (client, rewinds))
         if feed is None or feed.follow_task.done():
             feed = self._feeds[key] = _Feed(client, self.encoder, rewinds=rewinds)
+            # Forget the feed when it ends, unless a newer one has taken its place.
             feed.follow_task.add_done_callback(lambda _: self._feeds.get(key) is feed and self._feeds.pop(key))
         return feed
 

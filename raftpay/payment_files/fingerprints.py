@@ -180,7 +180,9 @@ class Sketch:
     def decode_start(cls, text: str) -> Self:
         """Decode the first `keys`, and no `tags`, from the start of an encoded sketch.
 
-        If the sketch is so short that `text` reaches its tags, those are decoded as a few false keys.
+        The ledger stores a sketch in several records, and the first alone serves to pick candidates for a comparison.
+        If the sketch is so short that `text` reaches its tags, those are decoded as a few false keys. At worst these
+        add a candidate.
         """
         data = base64.b64decode(text)
         return cls(_little_endian(array("I", data[: len(data) - len(data) % _KEY_BYTES])))

@@ -69,6 +69,7 @@ class RunName:
     def __init__(self, register: FileRegister, name: str) -> None:
         self._register = register
         self._name = name
+        # Releases have stored some names in different forms, and `name_key` is the same for all of them.
         self._digest = digest(name_key(recorded_name(name)).decode())
         # The highest number in the name's list, as far as that has been read.
         self._last_number = 0
@@ -116,6 +117,7 @@ class RunName:
             if entry.number > len(runs):
                 # `reconcile` has brought back the entry, but not yet its run.
                 continue
+            # The runs of all versions of the same payments form one *family*, which counts as one file.
             family = runs[entry.number - 1].family
             if family == own.family or family in namesakes:
                 continue

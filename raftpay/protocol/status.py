@@ -168,6 +168,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     synced_index: int
     snapshot_index: int = 0
     command_version: int = 0
+    # With this default, a reply that lacks the field counts as one from a node that knows its members.
     members_index: int = 1
     ledger_time: int
     clock_offset_s: float | None = None

@@ -315,6 +315,7 @@ class TableItem:
         copy = temporary_name(self.name)
         tried = list[str]()
         store = snapshots.store
+        # The store takes the name out of `damaged` again when the file is replaced or removed.
         store.tables.damaged.add(self.name)
         with suppress(DiskFullError):
             store.disk.make_folder(TABLES_FOLDER)

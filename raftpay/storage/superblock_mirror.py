@@ -97,6 +97,7 @@ class SuperblockMirror:
 
     def next_write(self, slot: SuperblockSlot) -> MirrorWrite:
         """Return the write that stores `slot` at the fsync thread's next position. Nothing is written yet."""
+        # The thread may begin with either of its slots, because `store` has put the latest state into another one.
         return MirrorWrite(file=self.file, offset=_take_next_offset(self._thread_slots), slot=slot, data=slot.encode())
 
     def close(self) -> None:

@@ -56,6 +56,7 @@ class CallerProcesses:
         listen = f"{LOOPBACK}:{free_ports(1)[0]}"
         serve = ["serve", f"--config={self._cluster.config_path}", f"--listen={listen}", f"--deadline={DEADLINE_S}"]
         gateway = f"{name}-gateway"
+        # child.py runs `raftpay` with these arguments, and dies with the process whose id comes first.
         self._gateways[gateway] = self._spawn(gateway, [child.__file__, str(os.getpid()), *serve], environment)
         self._wait_until(lambda: is_listening(listen), f"{gateway} does not listen")
         arguments = [callers.__file__, name, f"http://{listen}", *self._cluster.addresses]
@@ -91,6 +92,7 @@ class CallerProcesses:
         inherited = {key: value for key, value in os.environ.items() if key != "RAFTPAY_CERTIFICATE"}
         with self._path(name, "out").open("wb") as output, self._path(name, "log").open("wb") as log:
             process = subprocess.Popen(
+                # -P keeps the script's folder off the import path.
                 [sys.executable, "-P", *arguments],
                 env=inherited | dict(environment),
                 stdin=subprocess.PIPE,
@@ -105,6 +107,7 @@ class CallerProcesses:
     def _wait_until(self, condition: Callable[[], bool], complaint: str) -> None:
         def poll() -> bool | None:
             self._check_running()
+            # `wait` polls until the result is not None.
             return condition() or None
 
         self._cluster.wait(poll, _TIMEOUT_S, complaint, pause_s=_POLL_S)

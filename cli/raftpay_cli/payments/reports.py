@@ -110,6 +110,7 @@ def balances(
 
 def _emit_balances_csv(pages: Iterator[list[GroupTotals]]) -> bool:
     """Print the pages as they arrive, and return whether there was any row."""
+    # There is always a first page, and it is empty only if there are no rows at all.
     first_page = next(pages)
     lines = chain(first_page, chain.from_iterable(pages))
     emit_csv(GROUP_COLUMNS, (group_cells(line, decimals(line.currency)) for line in lines))
@@ -181,6 +182,7 @@ def statement(
     """
     if settings.is_json and form != "text":
         raise click.UsageError(f"--json and --format {form} cannot be combined")
+    # By value date, this only checks the dates. The period is made below, once the ledger's UTC offset is known.
     time_range = parse_period(begin, end) if by == "value" else parse_period(*in_zone(settings, zone, begin, end))
     with open_client(settings) as client:
         account = client.lookup_accounts([account_id])[0]

@@ -50,6 +50,7 @@ def _backup_warnings(urls: Sequence[str], cluster_id: str, loss: LossInfo) -> It
     """Name each backup that may have some of the lost payments."""
     for url in dict.fromkeys(urls):
         try:
+            # `is_whole=False` loads only the newest part of the backup, which is enough to tell where it ends.
             history = open_backups(url, None).history(cluster_id, loss.bootstrap_id, is_whole=False)
         except Rejected:
             continue  # This target was set up after the loss.

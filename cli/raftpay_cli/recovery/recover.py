@@ -182,6 +182,7 @@ def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | N
         if check.reach is BackupReach.REPLACED or not ignore_backup:
             raise Rejected(f"nothing was written. {_describe_check(check, recovery_plan)}")
     _disarm_standbys(checks, config.cluster_id, recovery_plan.found.founding_id, ignore_backup=ignore_backup)
+    # Only --ignore-backup gets here with such a backup. The new nodes record that for `raftpay reconcile`.
     is_ahead = any(check.reach is BackupReach.FURTHER for check in obstacles(checks))
     restored = execute_plan(
         recovery_plan, config, time.time_ns(), sizes=_SIZES, identity=identity, is_backup_ahead=is_ahead
@@ -216,6 +217,7 @@ def _disarm_standbys(checks: Sequence[BackupCheck], cluster_id: str, bootstrap_i
 
     If one may take over all the same, this raises Rejected, or only warns with `ignore_backup`.
     """
+    # `disarm_for` suggests this option when it refuses. If it gets none, it only warns.
     override = "" if ignore_backup else "--ignore-backup"
     for check in checks:
         if check.reach is BackupReach.ABSENT:
@@ -345,6 +347,7 @@ def _plan_tables(recovery_plan: RecoveryPlan) -> Iterator[Table | str]:
     if recovery_plan.doubtful:
         yield f"{len(recovery_plan.doubtful):,} transfers in doubt"
         shown = table("id", "from", "to", "amount", "time", right=["amount"])
+        # `format_money` calls this function for the decimals of custom currencies, which the plan has recorded.
         use_units(recovery_plan.units.copy)
         for record in recovery_plan.doubtful[:_IN_DOUBT_SHOWN]:
             amount = format_money(record.amount, record.currency)

@@ -57,6 +57,7 @@ def open(settings: CliSettings, yes: bool, replaces: str | None) -> int:
         if not yes and not is_confirmed("Open the ledger?"):
             say("Nothing was changed.")
             return ExitCode.NOT_COMMITTED
+        # Opening gets the same minimum deadline as the takeover by a standby, even if --deadline is shorter.
         client.open_books(replaces=replaced_id, deadline_s=max(settings.deadline_s, DEADLINE_S_MIN))
         settings.mark_done("The ledger is open.")
         opened = client.opening().epoch

@@ -84,6 +84,8 @@ class ReadCache:
                     self.lock.release()
             else:
                 attempt = partial(self._attempt_in_thread, work, missed, unopened)
+                # A `ReadWait` has a thread apart from plain jobs (replica/disk_jobs.py). An attempt that opens no file
+                # takes that one, and so does not queue behind them.
                 outcome = yield from as_disk_job(attempt, DiskJob if unopened else ReadWait)
             if not isinstance(outcome, _WouldWaitError):
                 return outcome

@@ -86,7 +86,8 @@ class LoadedTables(NamedTuple):
     time: int
     # The snapshot's table files, on which the next snapshot builds.
     layout: FileLayout
-    # The value for `RowWindow.measured`, if the snapshot has table files.
+    # The value for `RowWindow.measured`, if the snapshot has table files: up to which account the metadata of the
+    # newest segment's accounts has been measured, and its size in bytes.
     measured: tuple[int, int] | None = None
 
 
@@ -204,6 +205,7 @@ class _SnapshotLoader:
         except ValueError as error:
             raise ValueError(f"the ledger snapshot does not fit its table files: {error}") from error
         self._retained = [kept for _, parts in holds for kept in parts]
+        # `changes` has the files of changes to accounts by serial number. The newest is not closed yet.
         self._layout.accounts = AccountLayout(part.groups, part.changes, max(part.changes, default=0))
         self._layout.holds = [stored for stored, _ in holds]
         self._measured = part.measured
@@ -298,7 +300,7 @@ class _SnapshotLoader:
         head = self._head
         for block in self._blocks:
             if block.is_plain:
-                continue
+                continue  # No row has a flag, so none is a hold.
             are_pending = _are_pending(block)
             block.pending_rows.extend(compress(range(block.first, block.end), are_pending))
             expected_slots = range(block.first_slot, block.first_slot + len(block.pending_rows))
@@ -314,6 +316,7 @@ class _SnapshotLoader:
         if not self._blocks:
             raise ValueError("the ledger snapshot has no block")
         transfers.begin_with(self._blocks, dropped_blocks=head.dropped_blocks)
+        # `open` is the newest block. Slots count from `first_number`, which is 0 except in tests and simulations.
         hold_count = transfers.open.first_slot + len(transfers.open.pending_rows) - transfers.first_number
         pendings = self._tables.pendings
         if self._tables.v4_start is not None:
@@ -321,6 +324,7 @@ class _SnapshotLoader:
             # blocks. Recompute the amounts, and prepend the status 0 (PENDING_OPEN) for each retained hold.
             self._tables.evicts_outcomes = True
             transfers.reversed_amounts.begin_with(self._blocks)
+            # `slots` lists the slot of each retained hold, and then the slot from which all are consecutive.
             pendings.slots[:] = array(
                 "q", chain(*(kept.cells.links for kept in self._retained), transfers.first_slots[:1])
             )

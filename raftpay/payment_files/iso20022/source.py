@@ -163,8 +163,10 @@ def _check_options(options: PayOptions) -> None:
         advice = "--run, --key and --rest are for tables. A message is known by its MsgId: new payments need a new one"
     elif options.is_retry:
         advice = "--retry-refused is for tables. RJCT is final: give a new MsgId only to rejected payments still owed"
+    # `is_lenient` marks a call through legacy_api.py, which sets `skips_malformed` unless its caller is strict.
     elif options.skips_malformed and not options.is_lenient:
         advice = "--skip-malformed is for tables. A message with a flaw is refused as a whole: correct it"
+    # `meaning` is empty unless an option is set that changes which payments are read from a table.
     elif options.layout.meaning:
         advice = "options and profiles for columns, numbers and encodings are for tables: leave them out"
     if advice:

@@ -167,6 +167,7 @@ class PaymentStatuses:
         """Write the status report to `file`, dated `time_ns`, or with the current ledger time if that is 0."""
         message = self._message
         # The report's own MsgId changes only if the message or some result does.
+        # `record_ids[0]` is an id under which the ledger records the message, and `content` is a hash of its payments.
         report_id = blake2b(f"{message.record_ids[0]} {message.content}".encode() + self._results, digest_size=16)
         counts = dict.fromkeys((PAID, REFUSED, PENDING), 0)
         for result in set(self._results):

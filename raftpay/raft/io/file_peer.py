@@ -85,6 +85,7 @@ class FilePeer:
             options=transfers,
             now=now,
             send=self._links.send,
+            # Files are fetched only from the `connected` peers, but served to every peer that `is_reached`.
             connected=lambda: self.reached,
             is_reached=lambda peer: peer in self._reached,
         )
@@ -110,6 +111,7 @@ class FilePeer:
     @property
     def is_old_copy(self) -> bool:
         """Return whether a peer has seen more on this node's disk than it holds."""
+        # A hello's *watermark* has the term and the log index that its sender has seen on this node's disk.
         return any(self._membership.watermarks.shows_rollback(hello.watermark) for hello in self._hellos.values())
 
     def term_of(self, peer: str) -> int:

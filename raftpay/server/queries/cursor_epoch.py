@@ -25,7 +25,7 @@ class CursorEpoch:
         """Return the epoch by which queries make and check their cursors."""
         epoch = self._machine.epoch
         if epoch.is_open or epoch.successor:
-            return epoch  # The opening has decided the lineage.
+            return epoch  # The ledger is open, or closed for good, so no opening will change its lineage.
         # `origin` is the epoch that this ledger was restored from.
         if epoch.is_copy or epoch.origin is None or not self._expects_no_loss:
             return epoch

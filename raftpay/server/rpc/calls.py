@@ -60,6 +60,7 @@ class CallerConnection(Protocol):
     in_flight: int
     """This many of the client's requests have been started and not answered."""
 
+    # A lone client's request is normally started at once. If this is set, it waits to be batched with those others.
     sent_several: bool
     """True if the client's latest request arrived together with others."""
 
@@ -67,7 +68,7 @@ class CallerConnection(Protocol):
     """This is the lineage of the ledger that the client knows, or None if the client has not said."""
 
     last_write: "Call | None"
-    """This is the client's most recent write that was queued for the log."""
+    """This is the client's most recent write that was queued for the log. Its next write must stay behind it."""
 
     is_lost: bool
     """True once the connection is closed, so that no reply can reach the client."""
@@ -194,6 +195,7 @@ class RefusalSender:
 
     def refuse_not_leader(self, call: Call, leader: str | None) -> None:
         """Redirect the client to the leader, or tell the client that no leader is known."""
+        # A node that refuses although it is the leader is not ready to serve, so a redirect would not help.
         if leader is None or leader == self.name:
             why = self.waits_for() or "an election may be under way, try again"
             call.refuse(UNAVAILABLE, f"{self.name} knows no leader that is ready; {why}")

@@ -89,6 +89,7 @@ class Metrics(Collector):
         """Queue the sample and timings of the last second. This is the only method that runs on the event loop."""
         timings = {("fsync", ""): health.fsyncs, ("commit", ""): health.commits, ("loop_delay", ""): health.loop_delays}
         timings |= {("peer_round_trip", peer): health.round_trips[peer] for peer in sample.peers}
+        # `timing.last` is the sorted list of the last second's durations.
         self._queued.append((sample, {series: timing.last for series, timing in timings.items()}))
         self._last_queued_s = time.monotonic()
 
@@ -139,6 +140,7 @@ class Metrics(Collector):
         if about.unit == "count":
             values = {label: total for (counted, label), total in self._totals.items() if counted == name}
         for label, value in values.items():
+            # A metric without label names ignores the label, which is then "".
             family.add_metric([label], value)
         return family
 
@@ -279,6 +281,7 @@ class HealthPort:
         has_all_due = self._due_index is not None and raft.applied_index >= self._due_index
         is_current = raft.is_ready if raft.role == LEADER else has_all_due
         has_refusing_leader = leader is not None and leader.is_refusing
+        # `dispute` is set while the members' ledgers differ and no majority agrees on one.
         is_leader_refusing = bool(status.refusal or raft.dispute or has_refusing_leader)
         unready = why_not_ready(status, is_current=is_current, is_leader_refusing=is_leader_refusing)
         self._due_index = raft.leader_commit_index

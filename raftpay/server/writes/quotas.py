@@ -58,7 +58,7 @@ class Quotas:
         self._holds = _Quota(noun="open holds", setting="open_holds_max", limit=limits.open_holds_max)
 
     def try_pass(self, write: QueuedWrite) -> bool:
-        """Let the write pass if there is room even if each of its events is new."""
+        """Let the write pass if there is room even if each of its events is new. After False, `check` decides."""
         quota = self._quota_of(write.request)
         if quota is None:
             return True

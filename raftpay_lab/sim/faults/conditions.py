@@ -64,6 +64,8 @@ class LastingConditions:
 
     def switch_off(self, member: SimNode) -> None:
         member.is_off = True
+        # A node that is damaged, or about to be, is only killed, because a power loss could make its damage look like a
+        # torn write.
         member.end(why="its machine is off for good", is_power_lost=member.is_sound)
         self._endings.append(self._cluster.switch_on)
 
@@ -164,6 +166,7 @@ class LastingConditions:
     def thin(self, one: str, other: str, bytes_s: float, *, is_deep: bool = False) -> None:
         """Limit the bandwidth. Heartbeats and pings overtake the entries, unless the link's buffers are deep."""
         network = self._network
+        # A network without `wires` has no limits on bandwidth. Once it has any, it needs one for every link.
         network.wires = network.wires or dict.fromkeys(permutations(self._world.names, 2), _WIDE_LINK)
         for way in ((one, other), (other, one)):
             self._endings.append(partial(network.wires.update, {way: network.wires[way]}))

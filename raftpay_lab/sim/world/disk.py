@@ -242,6 +242,8 @@ class SimFile:
         return self._inode.size
 
     def close(self) -> None:
+        # There is nothing to release, and using a closed file is not detected. Closing even lifts the check for a
+        # crash.
         self._opened_at_crashes = self._disk.crashes
 
     def _check_alive(self) -> None:
