@@ -83,6 +83,8 @@ class MissingHistory:
             try:
                 objects = self._objects(url)
                 listed = {f"{HISTORY}/{name}": size for name, size in list_paged(objects.store, HISTORY)}
+                # A large file is stored in pieces. `is_thorough` checks them against the file's list of its pieces,
+                # instead of only counting them.
                 incomplete = incomplete_files(objects, wanted, listed, is_thorough=True)
             except (ConfigError, StorageError):
                 continue
@@ -161,6 +163,7 @@ class BackupSource:
         return content
 
     def _add_worker(self) -> StoreWorker:
+        # With `gives_up`, a hung download raises StorageError instead of being repeated.
         worker = TimedWorker(self._replica, self._environment.threads, self._downloads, gives_up=True)
         self._workers.append(worker)
         return worker

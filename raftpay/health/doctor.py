@@ -128,5 +128,6 @@ class Doctor:
             new_samples = await self._client.indicators(
                 after_s=node.after_s(status), address=node.address, deadline_s=self._timeout_s
             )
+            # If `after_s` was 0, as after a restart of the node, all samples were fetched and replace the old ones.
             return observed.with_samples(new_samples, time.time(), is_all=not node.after_s(status))
         return observed

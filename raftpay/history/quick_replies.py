@@ -173,7 +173,8 @@ class CompiledReplies:
         cursor = check_account_query(query)
         if (account := tables.accounts.rows.get(query.account_id)) is None:
             return None
-        # For the compiled code, -1 means that the query has no cursor.
+        # A cursor is a row number, and -1 means that the query has none. TIME_MAX serves here only as the largest
+        # signed 64-bit number, which is the most that the compiled code can take.
         row = -1 if cursor is None else min(cursor, TIME_MAX)
         items, next_row = self._replier.page(tables, account, query, row, with_balances, _LIMITS)
         if cursor is not None and next_row is not None:

@@ -157,6 +157,7 @@ def _report_accounts(
         if mistake_filter is None:
             files.add_account(account)
         else:
+            # `is_named` is true if the operator has named the mistakes, and this account is not one of them.
             files.add_suspect_account(account, may_open=mistake_filter.is_named)
 
 
@@ -302,6 +303,7 @@ class ReportFiles:
             account_ids = [name for leg in legs for name in (leg.record.debit_account, leg.record.credit_account)]
             self._add_to_json(event, [*account_ids, *(condition.account_id for condition in event.conditions)])
             return
+        # A leg `is_withheld` if no command may be offered for it, for example because it may be a mistake.
         # The command for the whole transaction is written only on the line of its first leg.
         words = ["transaction", "load", "--line", line_of(event)]
         for leg in legs:

@@ -210,6 +210,7 @@ class Scrubber:
     def _note_intact(self, item: ScrubItem) -> None:
         """Count a damaged file as repaired if it is now intact, or has been removed as obsolete."""
         if item.is_current():
+            # The store of table files keeps its own set of damaged names. For any other file this does nothing.
             tables = self._parts.snapshot_store.tables
             tables.damaged.discard(item.name)
         if self._unrepaired.pop(item.name, None) is not None:

@@ -197,6 +197,7 @@ def decode_segment_header(data: bytes, name: str, cluster: int) -> SegmentHeader
     Raises DataDirectoryError for another cluster's segment. May also raise CorruptionError or FormatVersionError.
     """
     body = data[: _SEGMENT.size + _CRC_BYTES]
+    # A write is cut off only at a multiple of 8 bytes. So the crc is missing together with the 4 bytes before it.
     ends_in_zeros = not any(body[-8:])
     if ends_in_zeros:
         return None
@@ -243,6 +244,7 @@ class SuperblockSlot(msgspec.Struct, frozen=True, gc=False):
     @property
     def recency(self) -> tuple[int, ...]:
         """Return a key that is higher for a slot that was written later."""
+        # Only a durable write raises `sequence` (superblock.py). Other writes keep it, and never lower a field.
         return self.sequence, self.synced_index, self.committed_index, self.vote_progress
 
     def encode(self) -> bytes:

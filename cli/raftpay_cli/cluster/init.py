@@ -349,6 +349,7 @@ def _check_relay(file: Path) -> None:
     from raftpay.relay import endpoints, webhook  # noqa: PLC0415 - slow to load
 
     try:
+        # `make_site` has written one endpoint, [webhook.main]. The sender is built only for its checks.
         webhook.WebhookSender(endpoints.load(file).webhook["main"], file.parent)
     except ConfigError as error:
         raise ConfigError(f"--webhook: {error}".replace("set allow_http = true", "add --allow-http")) from error

@@ -149,6 +149,7 @@ def bounds_of(data: bytes, ends: "array[int]") -> Bounds:
 
 def id_bounds(ids: PackedKeys) -> Bounds:
     """Return the bounds of the ids. Python computes them if there is no compiled code, or if that returns None."""
+    # The compiled code returns None if a text is too long to be an id.
     bounds = native.sealing.bounds_of(ids.data, ids.ends) if native.IS_COMPILED else None
     return bounds_of(ids.data, ids.ends) if bounds is None else bounds
 
@@ -176,6 +177,7 @@ def within(data: bytes, ends: "array[int]", places: "array[int] | None", bounds:
 
 def places_within(ids: PackedKeys, places: "array[int] | None", bounds: Bounds) -> "array[int]":
     """Return the indexes of the `ids` within `bounds`. Only `places` are tested, or all if it is None."""
+    # The compiled code returns None if `bounds`, which come from a file, are not what `bounds_of` makes of ids.
     inside = native.sealing.within(ids.data, ids.ends, places, bounds) if native.IS_COMPILED else None
     return within(ids.data, ids.ends, places, bounds) if inside is None else inside
 

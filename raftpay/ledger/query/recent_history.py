@@ -62,6 +62,8 @@ class RecentHistory:
 
     def first_from(self, time: int) -> int:
         """Return the number of the first row in memory at or after `time`, or of the next row if there is none."""
+        # Unlike `end_before`, this need not skip the rows below `base`. The caller searches the disk first, and comes
+        # here only if no row there is that late.
         for block in self._tables.transfers.blocks:
             if block.timestamps and self._time_range_of(block)[1] >= time:
                 return block.first + next(

@@ -78,6 +78,7 @@ def may_target(access: Mapping[str, Access], caller: str, flags: int, target: Ta
     """Return whether the caller may post, void, adjust or reverse `target` with a transfer that has these flags."""
     if target.flags & MAKER_ONLY and target.by != caller:
         maker = access.get(target.by)
+        # A revoked name stays in the access list, with an empty role.
         is_maker_revoked = maker is not None and not maker.role
         if not (is_maker_revoked and flags & VOID):
             return False  # Rule 1.

@@ -91,6 +91,7 @@ class AccountsPart(Struct, frozen=True, array_like=True, tag=1):
     references: list[str]
     codes: bytes
     flags: bytes
+    # For each account, the bits that say what a transfer must check: its limits, and whether it is frozen or closed.
     guards: bytes
     limits: bytes
     created_at: bytes
@@ -100,6 +101,7 @@ class AccountsPart(Struct, frozen=True, array_like=True, tag=1):
 class BlockHead(Struct, frozen=True, array_like=True, tag=2):
     """Starts a block of rows in the snapshot. The block's rows and failed ids follow in later messages."""
 
+    # The numbers of the block's first row, first hold and first refused id, each counted over the whole ledger.
     first: int
     first_slot: int
     first_failed: int
@@ -143,6 +145,7 @@ class AccountDetailsPart(Struct, frozen=True, array_like=True, tag=14):
 
     callers: list[str]
     first_metadata: list[str]
+    # For each account, how many rows the ledger had when the account was opened.
     first_rows: bytes
 
 

@@ -92,6 +92,7 @@ class NodeInvariants:
             assert last_index >= self._led_last_index, (
                 f"the leader's log shrank from {self._led_last_index} to {last_index} entries in term {term}"
             )
+        # A new leader appends a no-op entry of its own term at once.
         assert last_term == term, f"the leader's log ends with an entry of term {last_term} in term {term}"
         self._led_term = term
         self._led_last_index = last_index
@@ -112,6 +113,7 @@ class NodeInvariants:
                 f"entry {message.match_index} is acknowledged, but only {self._journal.synced_index} is fsynced"
             )
         elif isinstance(message, (Vote, RequestVote)):
+            # A `Vote` always grants the vote, because a refused request gets no reply. A candidate votes for itself.
             candidate = peer if isinstance(message, Vote) else self._name
             saved = self._hard_state
             assert (saved.term, saved.voted_for) == (message.term, candidate), (

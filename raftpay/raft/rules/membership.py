@@ -58,6 +58,7 @@ class PeerWatermarks:
 
     def forks(self) -> dict[str, int]:
         """Return the peers whose logs have forked from this node's, each with an index from which they differ."""
+        # Two logs have forked if they have different committed entries at the same index (forks.py).
         return {peer: watermark.fork_index for peer, watermark in self._by_peer.items() if watermark.fork_index}
 
     def save_fork(self, peer: str, index: int) -> None:
@@ -214,6 +215,7 @@ class Membership:
             return self._options.command_version
         if not self.command_version:  # This node has no configuration yet.
             return held_version
+        # Announcing less than the cluster has used does no harm: `connected_hellos` raises the version again.
         return min(held_version, self.command_version)
 
     def record_hello(self, hello: Hello) -> bool:

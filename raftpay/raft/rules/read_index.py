@@ -32,7 +32,8 @@ class _UnconfirmedRead(Struct, frozen=True):
     """A read on the leader that waits until a majority has answered `round`."""
 
     round: int
-    # The leader's commit index when the read arrived.
+    # The leader's commit index when the read arrived. It leaves out entries that still wait for a synchronous backup,
+    # because those have not been applied or acknowledged.
     read_index: int
     on_confirmed: ReadConfirmed
 

@@ -30,7 +30,7 @@ class EpochChanger:
         self._machine = replica.machine
         self._group_commit = group_commit
         self._proposer = group_commit.proposer
-        # The Raft term in which this node has proposed the closing entry of a synchronous ledger, or 0.
+        # The Raft term in which this node has proposed the closing entry under a synchronous backup, or 0.
         self._closing_term = 0
 
     def change(self, call: Call, request: CheckedRequest, new_epoch: Epoch) -> None:
@@ -38,6 +38,7 @@ class EpochChanger:
 
         To only record a request in a closed ledger, pass the current epoch. The ledger's time then stands still.
         """
+        # `is_action` gives the reply a single result code, rather than one for each event.
         write = QueuedWrite(call, request, is_action=True)
         self._group_commit.deadlines.start(write)
         self._proposer.propose([write], self._with_leader_fields(new_epoch))
@@ -53,6 +54,8 @@ class EpochChanger:
         if not self._raft.is_ready or not self._machine.epoch.is_open:
             return
         closed = replace(self._machine.epoch, is_open=False, successor=successor)
+        # This term is 0 unless the backup is *synchronous*, which means that an entry is applied and acknowledged only
+        # once it is in the backup.
         if not self._machine.synchronous_term:
             self._proposer.propose([], closed)
             return

@@ -152,6 +152,7 @@ class LossOperations:
         copied_bytes = sum(
             len(encode_metadata(event.metadata)) * event.weight for batch in batches for event in batch.events
         )
+        # This is the size in KiB if the request stores unusually much for its number of events, and otherwise 0.
         heavy = heavy_kib(checked.size_bytes + copied_bytes, request.weight)
         self._group_commit.submit(
             call, replace(checked, event_count=request.weight, heavy_kib=heavy, successors=extra_rows)
@@ -334,7 +335,8 @@ class EpochOperations:
         lineage = own_id
         if epoch.origin is not None and (is_complete or epoch.origin.successor == own_id):
             lineage = epoch.origin.lineage
-        # A node of an earlier release would drop `bypassed_id`, so it is set only when no member is that old.
+        # `bypassed_id` names another successor of the origin, which `raftpay open --replace` has abandoned for this
+        # cluster. A node of an earlier release would drop that field, so it is set only when no member is that old.
         may_record_bypass = self._raft.command_version >= LOSSES_VERSION
         bypassed_id = self._takeover.bypassed_id if self._takeover is not None and may_record_bypass else 0
         return replace(epoch, is_open=True, lineage=lineage, time=self._restore_time(), bypassed_id=bypassed_id)

@@ -166,6 +166,8 @@ class Rehearsal:
     def export(self) -> None:
         """Run `raftpay export`. If the export folder has rows that the ledger has lost, start a new folder."""
         live = self.sites.live
+        # Exit code 1 is a refusal, which is expected only after a loss. `is_step=False` keeps a command out of the
+        # count of the operator's recovery steps.
         codes = (0, 1) if self._has_lost else (0,)
         if live.run("export", "--to", self.system.export_target, codes=codes, is_step=False).returncode:
             self.system.exports += 1
@@ -301,6 +303,7 @@ class Rehearsal:
 
 def _conditions(site: DrillSite) -> Collection[str]:
     """Return the names of the health conditions that `raftpay status` reports at this site."""
+    # Some health conditions make the command exit with 1 or 3, which is no failure of the drill.
     process = site.run("status", "--json", codes=(0, 1, 3), is_step=False)
     if not process.stdout:
         raise LocalClusterError(f"`raftpay status` at {site.name} failed: {process.stderr.strip()}")

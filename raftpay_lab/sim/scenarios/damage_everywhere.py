@@ -89,6 +89,7 @@ class _Holdings:
         holdings = cls(member, [info for info in (process.snapshots.newest, process.snapshots.previous) if info])
         journal = process.journal
         all_entries = member.world.invariants.entries
+        # Entry 1 is left out, because every log starts with it.
         for index in range(max(2, journal.first_index), journal.synced_index + 1):
             entry = (index, journal.term_at(index))
             (name, start, _) = journal.place_of(index)
@@ -152,6 +153,7 @@ class _Scatterer:
             self._damage_derived_file,
         ]
         for node in self._rng.sample(self._nodes, len(self._nodes)):
+            # Tell the simulator to expect corruption on this node, and to count its stops for damage afresh.
             node.member.is_damaged = True
             node.member.damage_stops = 0
             strikes_wanted = node.member.disk.strikes + self._rng.randint(1, 3)
@@ -207,6 +209,8 @@ class _Scatterer:
                 self._damage_file(node, info.name)
 
     def _damage_table_file(self, node: _Holdings) -> None:
+        # A replaceable file, such as one with balances, belongs to this node's own snapshot. The others have the fields
+        # of accounts that never change, and the snapshots of all nodes name them.
         own = [] if node is self._snapshot_keeper else [name for name in node.table_files if is_replaceable(name)]
         shared = self._with_copies(node, [name for name in node.table_files if not is_replaceable(name)])
         if own or shared:
@@ -342,6 +346,7 @@ class DamageEverywhere:
     def _stop(self, members: list[SimNode], *, is_power_lost: bool) -> None:
         for member in members:
             member.is_off = True
+            # A damaged node is only killed, because a power loss could make its damage look like a torn write.
             member.end(why="stopped for the damage", is_power_lost=is_power_lost and not member.disk.has_damage)
 
     def _start_all(self) -> None:
@@ -372,6 +377,7 @@ class DamageEverywhere:
         """Damage a file that every snapshot needs on all nodes, and then do what their errors advise."""
         nodes = self._holdings()
         needed = [{file.name for file in info.header.files} for node in nodes for info in node.snapshots]
+        # An ".accounts" file has fields of accounts that never change, so every later snapshot names it too.
         names = sorted(name for name in set.intersection(*needed or [set()]) if name.endswith(".accounts"))
         if not names or any(min(node.entries, default=(3, 0))[0] <= 2 for node in nodes):
             return  # There is no such file, or a node could do without it by replaying its log from entry 2, the first.
