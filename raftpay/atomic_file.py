@@ -1,4 +1,7 @@
-"""Replaces a file atomically. Files inside a node's data directory are written by raftpay.storage instead."""
+"""Replaces a file atomically. Files inside a node's data directory are written by raftpay.storage instead.
+
+The folder is not synced, so a power cut may bring back the old file. It never leaves a half-written one in its place.
+"""
 
 import os
 from collections.abc import Iterator

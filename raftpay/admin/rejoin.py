@@ -59,6 +59,7 @@ class SiteRejoin:
         """
         # All nodes must restore up to the same entry, but the live cluster's backup may grow while they look. The
         # lowest index is one that every node has seen. A node that sees another live cluster refuses the next step.
+        # `live` is the bootstrap id of the live cluster, and `index` is that cluster's last entry in the backup.
         live_id, index = min((state.live, state.index) for state in states.values())
         if not (new_id := self._resumable_id(states)):
             say(f"Each node restores the ledger up to log entry {index:,}, beside its old data.")

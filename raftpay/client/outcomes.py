@@ -167,7 +167,8 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
         self._flags: dict[int, int] = {}
         # For the events with `id_already_failed`, by position: the result with which the id was first refused.
         self._reasons: dict[int, ResultKind | None] = {}
-        # `_starts` has the position at which each part begins.
+        # `_starts` has the position at which each part begins. Unless there is just one part, it ends with the total
+        # count, and so is one longer than `_parts`.
         if len(parts) == 1:
             self.numbers = parts[0][1]
             self._starts = [0]
@@ -232,6 +233,7 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
         if isinstance(index, slice):
             return [self[position] for position in range(*index.indices(len(self)))]
         number = self.numbers[index]
+        # This is only a shortcut, which gives the same result as the lines below.
         if index == 0 and self.are_ok:
             return Outcome(self._table.members[number], self._parts[0][0])
         position = index if index >= 0 else index + len(self.numbers)

@@ -120,6 +120,7 @@ class ArmingRecord:
         """Disarm the standby on behalf of the command `by`, unless it is taking over. Returns the previous record."""
 
         def cancelled(old: ArmingState) -> ArmingState:
+            # The record still names the standby, but auto_promotion.py does not promote while `cancelled_by` is set.
             can_cancel = old.standby and not old.evidence
             return replace(old, cancelled_by=by) if can_cancel else old
 

@@ -36,7 +36,8 @@ def withdraw_lease(replica: Replica, cluster_id: str, url: str, environment: Bac
         if not store.list(STATES, limit=1):
             raise StorageError(f"{url} has no backup. Is it mounted?")
         succession = SuccessorRecord(store, cluster_id, replica.raft.bootstrap_id)
-        # Without an end marker, a listing that ends early could hide the lease.
+        # A bucket's listing that ends early could hide the lease. `mark_ends` stores an end marker in the folder, by
+        # whose absence such a listing is noticed.
         store.mark_ends([succession.folder])
         # `watch` records the given lease length. If no lease was ever recorded here, there is nothing to withdraw.
         if succession.leases_s():
@@ -44,6 +45,7 @@ def withdraw_lease(replica: Replica, cluster_id: str, url: str, environment: Bac
 
     async def one_round() -> None:
         nonlocal is_done
+        # `worker.repeat` calls this forever, so the rounds after the first success do nothing.
         if not is_done:
             await worker.run(withdraw)
             is_done = True

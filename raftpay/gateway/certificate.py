@@ -52,6 +52,7 @@ class HttpsCertificate:
     def _load(self) -> TlsContext:
         context = TlsContext(ssl.PROTOCOL_TLS_SERVER)
         try:
+            # The empty password keeps OpenSSL from prompting on the terminal for an encrypted key.
             context.load_cert_chain(self._certificate, self._key, password="")
         except OSError as error:
             raise ConfigError(

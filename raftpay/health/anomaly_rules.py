@@ -172,6 +172,7 @@ def slow_nodes(moment: ClusterMoment, model: DecisionTree, lasting: Sequence[Fin
 
 def _verdicts_before(moment: ClusterMoment, seconds: float, model: DecisionTree) -> dict[Suspect, SuspectEvidence]:
     """Return the verdicts that the tree gives for the time `seconds` before this moment."""
+    # `is_present=False` hides the nodes' current statuses, so that their samples decide who was up and who led.
     earlier = replace(moment, time_s=moment.time_s - seconds, is_present=False)
     return _verdicts(earlier, SignalWindow(earlier), model)
 

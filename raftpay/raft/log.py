@@ -163,6 +163,7 @@ class RaftLog:
         """Durably save the term and vote, before any message that depends on them is sent (Raft paper 5.2)."""
         if (term, voted_for) != (self.hard_state.term, self.hard_state.voted_for):
             self.hard_state.save(term, voted_for)
+            # The journal keeps a second record of term and vote, by which a start notices an outdated hard state file.
             self.journal.record_vote_progress(self.hard_state.vote_progress)
 
     def getCurrentTerm(self) -> int:

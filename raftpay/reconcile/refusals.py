@@ -42,6 +42,7 @@ def lost_refusals(old: Ledger, archive: Archive | None, new: LiveLedger | Ledger
 def _unused_among(ids: list[str], new: LiveLedger | Ledger) -> Iterator[str]:
     """Yield the ids that the new ledger has neither refused, nor used for a transfer or a transaction."""
     if isinstance(new, Ledger):
+        # None stands for no particular caller, so the refusals of all callers are found.
         results = run_slices(new.queries.lookup_refusals(ids, None))
     else:
         results = new.lookup_refusals(ids)
@@ -56,6 +57,7 @@ def _unused_among(ids: list[str], new: LiveLedger | Ledger) -> Iterator[str]:
 def _refused_since(old: Ledger, archive: Archive | None, row: int) -> Iterator[tuple[str, Refusal]]:
     """Yield the ids that the old ledger has refused, starting at the history segment that has transfer row `row`."""
     if archive is not None:
+        # `boundaries[0]` is the start of the oldest segment that the ledger still has in memory.
         first_in_memory = old.boundaries[0].number
         for header in archive.sealed.headers[:first_in_memory]:
             manifest = header.manifest

@@ -104,6 +104,7 @@ class Delivery:
                 tasks.add(group.create_task(self._send_in_order()))
             async for events in pages:
                 for event in events if self.sender.concurrency > 1 else ():
+                    # An event arrives as done if it only serves to move the cursor past events that were filtered out.
                     if not event.is_done:
                         earlier_tasks = [
                             last_task_of_account[account]

@@ -157,8 +157,10 @@ class WebhookSender:
                 return 0
             if len(bodies[0]) > SHORT_BYTES_MAX:
                 # Even one event is too large, so send its summary, which has a link to the full event.
+                # `within(0)` gives the summary of any event that is larger than SHORT_BYTES_MAX.
                 status, retry_after, location = await self._post(events[:1], [events[0].within(0)])
         if status == HTTPStatus.GONE:
+            # The error's second argument is the pause before the next request. An endless one stops the endpoint.
             raise DeliveryError("it answered 410, so it wants no more events; `raftpay relay resume` goes on", math.inf)
         if not 200 <= status < 300:
             redirect = _redirect(location) if 300 <= status < 400 and location else ""

@@ -51,6 +51,8 @@ class HttpBackend:
                 document = msgspec.json.decode(await reply.read(), type=dict[str, Any])
         except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError, UnicodeDecodeError) as error:
             raise OutcomeUnknown(f"{url}: {str(error) or 'no reply'}", "Send it again") from error
+        # Only writes have a body. `happened` is "no" if the ledger has refused the write for good, or it is malformed.
+        # Other errors, such as an unavailable cluster, have "not_this_time" or "unknown".
         if reply.ok or (body is not None and document.get("happened") == "no"):
             return document
         message = f"{url}: {reply.status} {document.get('detail', '')}"

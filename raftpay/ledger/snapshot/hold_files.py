@@ -3,7 +3,8 @@ and loader.py call this module. A *table file* is an immutable file that several
 
 A *retained* hold is one that was still open when the rows around it left memory, and a hold's number is its *slot*
 (tables/holds.py). A file has the retained holds of a range of slots that were open when it was written. A snapshot has
-one bit for each, which says whether it is still open.
+one bit for each, which says whether it is still open. In memory, a `RetainedPart` has some retained holds as columns,
+and its column `cells.links` has their slots.
 
 1. Holds get a file once there are enough of them. The snapshot itself has the newer ones.
 2. A file is rewritten once half of its holds have ended. If few are left, they join those of the next file.
@@ -124,7 +125,8 @@ class HoldFileWriter:
             stored.append(file)
             first = file.slots[-1] + 1
             unfiled_count = 0
-        # The retained holds end at `slots[-1]`. The last batch is not full, so its holds stay in the snapshot itself.
+        # `slots[-1]` is the first slot after the retained holds. The last batch is not full, so its holds stay in the
+        # snapshot itself.
         for batch in self._batches(first, self._pendings.slots[-1])[:-1]:
             stored.append((yield from self._write(batch)))
         return stored
@@ -218,6 +220,7 @@ def _unpacked(packed: _PackedHolds) -> RetainedPart:
         setattr(
             cells, column.plural, unpack_texts(*items) if column.type == TEXT else unpack_numbers(column.type, *items)
         )
+    # A file of an earlier command version lacks the newer columns, so fill those with their defaults.
     cells.pad()
     if any(len(column) != len(rows) for column in cells.all):
         raise ValueError("the columns of stored holds differ in length")

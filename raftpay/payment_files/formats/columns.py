@@ -250,6 +250,7 @@ def _implied_header(cells: Sequence[str], options: PayOptions) -> list[str]:
     given = {name: str(place).removeprefix("-") for name, place in options.layout.map.items()}
     # As with --map credit_account=1 --map amount=3.
     if given and all(place.isdecimal() for place in given.values()):
+        # `[:9]` keeps a huge number from `int`, which refuses a text of thousands of digits.
         fields = {name: cells[int(place) - 1] for name, place in given.items() if 0 < int(place[:9]) <= len(cells)}
         if _is_data(fields):
             return [f"column {number}" for number in range(1, len(cells) + 1)]
@@ -425,6 +426,7 @@ def check_header(columns: ColumnMapping, options: PayOptions) -> None:
 
 def _check_not_statement(columns: ColumnMapping, options: PayOptions, where: str) -> None:
     """Refuse a table that seems to be a bank statement, because it has a column such as "Balance" or "Booking date"."""
+    # raftpay's own column names, or a --map for the amount, show that the user means this table to be paid.
     is_confirmed = columns.is_documented or columns.amount in options.layout.map
     if is_confirmed or options.noun is Noun.ACCOUNTS:
         return

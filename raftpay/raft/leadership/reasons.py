@@ -5,6 +5,9 @@ A handover needs a leader that still commits. The followers replace one that doe
 Each function is one reason. It returns the peers that would do better, or [] if it does not apply, and changes nothing.
 It reads a `LeaderView`, which holds what the leader knows of itself and its peers. The reason's `Policy` says how soon
 the leader acts, and the worst `Flaw` (such as a full disk or a wrong clock) that it accepts in a successor.
+
+`engine.is_ready` says that the leader has applied the no-op with which its term begins. `engine.may_answer` says that
+its state is current, and that the members do not disagree on the ledger.
 """
 
 from collections.abc import Callable
@@ -72,6 +75,7 @@ def disputed(view: LeaderView) -> list[str]:
 
 def replaced(view: LeaderView) -> list[str]:
     """A spare is replacing the leader, which cannot remove its own vote."""
+    # A voter that is being replaced is marked as a spare just before it loses its vote, so a leader can have that mark.
     return view.engine.membership.other_voters if view.engine.membership.is_spare else []
 
 

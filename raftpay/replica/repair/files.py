@@ -106,6 +106,7 @@ class FileFetcher:
                 term = max(last.term, self._peers.term_of(peer))
                 if term > hard_state.term:
                     hard_state.save(term, None)  # This node has cast no vote in that term.
+                    # The journal records the term too, so that a start notices an outdated hard state file.
                     self._inventory.journal.record_vote_progress(hard_state.vote_progress)
                 run_steps(self._store.receive(_SNAPSHOT_PART_NAME, *last, written))
         self._store.forget([_SNAPSHOT_PART_NAME])

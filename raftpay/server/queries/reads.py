@@ -96,10 +96,12 @@ class LinearizableReads:
         if self._try_admit(call):
             self._waiting.append(query)
             if self._round is None:
+                # `sent_several` says that this request arrived together with others, which should share its round.
                 if self._is_lone_reader and not call.connection.sent_several:
                     self._begin_round()
                 else:
                     self._begin_round_soon()
+                # The count includes this read, so 1 means that no other is waiting or running.
                 if ahead is not None and self._scheduler.count == 1:
                     self._scheduler.add(call, ahead)
 

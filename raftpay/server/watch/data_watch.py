@@ -156,6 +156,7 @@ class DataWatch:
             while self._lost:
                 name, file = next(iter(self._lost.items()))
                 if not self._is_here(name, file.size_bytes):
+                    # The whole folder may have been deleted. For a table file, the scrubber makes the folder itself.
                     self._replica.disk.make_folder(ARCHIVE_FOLDER)
                     await self._replica.scrubber.check_now(name)
                 # Done if the file is back, or if the archive now lists a peer's copy instead, whose size can differ.

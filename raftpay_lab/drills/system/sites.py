@@ -166,6 +166,7 @@ class DrillSite:
         # Replace the ports and the backup's path that `init` chose with this site's own.
         text = re.sub(f'"{LOOPBACK}:[0-9]+"', lambda _: f'"{LOOPBACK}:{next(ports)}"', text)
         (folder / CONFIG_NAME).write_text(re.sub('"file://.*"', f'"{self.target}"', text))
+        # `is_new` makes the first start bootstrap the cluster. Later clusters get their data from a restore instead.
         self.cluster = LocalCluster(folder, is_new=bool(settings), environment=self._environment)
 
     def restore(self, *options: str) -> None:
@@ -203,6 +204,7 @@ class DrillSite:
     def wait_backed_up(self) -> None:
         """Wait until the backup has everything that this site's leader has applied so far."""
         leader = self.leader()
+        # First wait until the backup has this cluster at all. `is_whole=False` loads only each cluster's latest state.
         backups = open_backups(self.target, None)
         wait_until(
             lambda: any(history.bootstrap_id == leader.founding_id for history in backups.histories(is_whole=False))

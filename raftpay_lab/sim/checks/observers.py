@@ -155,6 +155,7 @@ def all_changes(ledger: Ledger, lineages: Lineages) -> Iterator[Change]:
 
 
 # Asks for one total per payer account (ids starting with "a"). This leaves out the accounts that a fault may corrupt.
+# Accounts are grouped by the first `depth` colon-separated parts of their ids, so a large depth keeps each one apart.
 _PER_ACCOUNT_QUERY: Final = BalancesQuery("a", depth=9)
 # The reader stops after this many sums.
 _SUMS_MAX: Final = 24

@@ -5,6 +5,11 @@ it strikes. Coverage is counted by the victim's Raft role at that moment.
 
 Each cluster has one `FaultInjector`, and fault_plan.py draws its plan. A fault's *ending* is the function that undoes
 it, for example by restarting a node. A *trigger* delays a fault until a node starts an activity such as a snapshot.
+
+The disk faults set three marks on a node. `is_damaged` says that its disk is damaged and not yet known to be repaired,
+and `is_threatened` that a pending fault may damage it at any moment. `has_stray_write` says that a write went astray or
+a bit flipped since the node last started. A power loss then spares its unsynced data, because recovery could otherwise
+not tell the damage from a torn write.
 """
 
 import random
@@ -224,6 +229,7 @@ class FaultInjector:
         # None stands for whichever writes come next.
         activity = rng.choice([None, None, *DISK_ACTIVITIES])
         is_power_lost = rng.random() < 0.6
+        # The crash comes after this many writes. DISK_ACTIVITIES says about how many writes each activity has.
         after = rng.randint(0, DISK_ACTIVITIES[activity or "start"])
         if activity is None:
             member.crash_soon(after, is_power_lost=is_power_lost)
@@ -523,7 +529,7 @@ class FaultInjector:
             member.stray_write_start = member.starts
 
         def end() -> None:
-            member.disk.misdirect(0, None)
+            member.disk.misdirect(0, None)  # Cancel the misdirection, if no write has met it yet.
             member.is_threatened = False
             if member.has_stray_write and not corruption.keeps_running(member, rng):
                 member.end(why="killed, a write went astray")
@@ -543,6 +549,8 @@ class FaultInjector:
     # ---- faults of memory, clocks and leadership
 
     def _alter(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
+        # `corrupt_balance` only counts the faults so far and the active ones. It demands that the node notices the
+        # change in time only if no other fault interferes.
         is_altered = self._may_damage(member) and corruption.corrupt_balance(member, rng, self.coverage, self._endings)
         return None if is_altered else self._miss()
 
@@ -571,6 +579,7 @@ class FaultInjector:
         member.wipe()
         if fault.at_s == AT_THE_END_S and leader is not None and leader is not member and rng.random() < 0.3:
             # Keep the leader from crashing: once its snapshot is damaged below, only its memory can make a new one.
+            # `interrupt(0, None)` cancels a crash that is scheduled for one of its next writes.
             leader.disk.interrupt(0, None)
             leader.triggers.clear()
             self._spared = leader

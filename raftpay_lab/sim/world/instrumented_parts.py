@@ -3,6 +3,8 @@
 node.py builds each simulated node from these classes, and sets their callbacks after creating them. Each class calls
 `on_activity` when it starts an activity such as a snapshot, so that a fault can strike at that moment.
 `WatchedJournal` also checks every append and truncation, and that data counted as synced is really on disk.
+
+The journal's *superblock* is a small file that records how far the journal was synced, and any unfinished truncation.
 """
 
 from collections.abc import Callable, Generator, Iterable, Sequence
@@ -91,7 +93,7 @@ class WatchedStore(SnapshotStore):
 class _EagerIndex(KeyIndex):
     """A history index that merges its files early, so that even a short simulated run exercises merging."""
 
-    # Two index files are enough for a merge.
+    # Two index files are enough for a merge, and only the file of the newest segment is left out of merges.
     fan_in = 2
     unmerged = 1
 
