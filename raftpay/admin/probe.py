@@ -170,6 +170,7 @@ def catch_up_problem(
         is_current = is_member and is_serving(address, timeout_s=timeout_s, certificate=certificate)
     except ProtocolError as error:
         return str(error)
+    # A node reports `history` as None when it has all sealed history.
     why = why_not_ready(status if needs_history else replace(status, history=None), is_current=is_current)
     # If the node is fetching a snapshot or history, say how far it has got.
     if why and status.catch_up is not None:
@@ -178,6 +179,7 @@ def catch_up_problem(
         why += f" ({status.history.progress})"
     if not why:
         return ""
+    # `waits_for` is the node's own account of what keeps it from taking part in the cluster, and of what to do.
     return status.waits_for or f"{why}. Wait, with --deadline, or run `raftpay status`"
 
 

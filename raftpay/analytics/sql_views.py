@@ -61,6 +61,8 @@ CARD_COLUMNS: Final = {
     "is_forced": f"t.flags & {FORCED} != 0",
     "is_adjustment": f"t.flags & {ADJUST} != 0",
     "is_successor": f"t.flags & {PENDING | KEEP_REST} = {PENDING | KEEP_REST}",
+    # A hold's total is what was captured plus what is still reserved. In its first row, that is the amount. The total
+    # is stored only for an adjustment, and for a row that continues a hold (PENDING with KEEP_REST).
     "hold_total": (
         f"CASE WHEN t.flags & {PENDING | KEEP_REST} = {PENDING} THEN t.amount "
         f"WHEN t.flags & {PENDING | ADJUST} != 0 THEN coalesce(t.hold_total, 0) END"

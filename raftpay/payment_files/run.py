@@ -306,6 +306,8 @@ class PayRun:
         summary.is_adopted = bool(run.adopted)
         summary.begun_at = run.begun_at
         summary.done_at = run.done_at
+        # A run is over if every line is paid, and none is a hold that could expire. Only legacy_api.py (`is_lenient`)
+        # sends such a file again, to count its lines.
         if run.is_over and not is_lenient:
             summary.ending = "done_before"
             # Remove any old report, because the lines that it lists may have been paid from another machine since.
@@ -314,6 +316,7 @@ class PayRun:
         await self._work(prepared)
         # This command only repeats an earlier one if that paid every line, or had every line answered and some are
         # still rejected. `exists` alone proves nothing, since a batch that is resent after a lost reply gets it too.
+        # `done_at` is when every line was paid, and `through_at` when every line was answered. Each is 0 until then.
         had_ended_before = run.done_at > 0 or (run.through_at > 0 and summary.rejected > 0)
         summary.is_repeat = had_ended_before and not summary.created and not self._options.is_retry
         if summary.ending != "done":
@@ -371,6 +374,7 @@ class PayRun:
         certificate = "" if options.certificate is None else str(options.certificate)
         noun = MESSAGE if self._message else options.noun.value
         # A line that another file has paid is sent with that payment's id, but may have another reference.
+        # `listed` is set if the run has such lines.
         may_differ = bool(prepared.run and prepared.run.listed)
         setup = WorkerSetup(noun, list(options.addresses), prepared.since, options.is_retry, certificate, may_differ)
         loop = asyncio.get_running_loop()

@@ -2,7 +2,7 @@
 
 Following chapter 4 of the Raft thesis, the last configuration in the log is in force, committed or not. Each differs
 from the previous one in at most one voter, so that their majorities overlap. The next is proposed only when the last
-has been applied. PySyncObj breaks both rules (PySyncObj defects S23, S10).
+has been applied. PySyncObj breaks both rules (defects S23 and S10 in docs/internals/raft.md).
 
 A configuration names each member's incarnation, the random id of the data directory that remembers its votes and
 acknowledgements. A replaced disk has a new incarnation, so its node starts over as a learner. It votes again once it
@@ -268,6 +268,8 @@ def updated_from_hellos(members: Members, hellos: Mapping[str, Hello]) -> Member
     Return None if no member needs an update. A member with a new data directory has forgotten its votes and
     acknowledgements, so it becomes a learner.
     """
+    # Recording a joining node's hello makes it count for the cluster's size. So the leader leaves that hello out of
+    # `hellos` until the node has caught up (rules/member_changes.py).
     for name, hello in hellos.items():
         member = members.get(name)
         if member is None:

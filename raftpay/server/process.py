@@ -123,6 +123,7 @@ async def run_node(
         )
     node_config = config.node(name)
     if metrics:
+        # With `has_tls=True` the address need not be a loopback one, and with `is_dialled=False` it may be 0.0.0.0.
         if complaint := address_complaint(metrics, has_tls=True, is_dialled=False):
             raise ConfigError(f"--metrics: {complaint}")
         config = dataclasses.replace(

@@ -71,6 +71,7 @@ class SynchronousBackupOperations:
         is_beginning = self._begin_task is not None and not self._begin_task.done()
         if self._tail is not None and self._must_begin() and not is_beginning:
             self._begin_task = asyncio.create_task(self._begin(self._tail))
+        # `synchronous_term` is the term in which the backup became synchronous, or 0 while it is asynchronous.
         if self._machine.synchronous_term and (why := self._mode.refusal):
             self._group_commit.refuse_queued(LedgerClosedError(f"nothing was written: {why}"))
 
@@ -108,6 +109,7 @@ class SynchronousBackupOperations:
 
     def wait_for_backup(self, call: Call, _: Request) -> None:
         """Answer with a log index once the backup has every write that was acknowledged before this call."""
+        # The fence does the waiting: `wait_until_backed_up` returns once every successor would find an entry.
         if self._fence is None or self._machine.epoch.is_copy:
             raise ProtocolError("this cluster makes no backup: it is a test copy, or its leader's file has no [backup]")
         # The read barrier makes sure that this node has applied every write that was acknowledged before the call.

@@ -186,6 +186,7 @@ def lose_and_replace_nodes(
     drill_log.ledger = ledger_size(addresses[names[0]], certificate)
     with loss as lost_at:
         drill_log.struck_at = lost_at
+        # `open` returns the transfers that are sent but not answered yet.
         drill_log.at_risk = payments(payers, payers.open())
         say(drill_log.disaster)
         # The loss counts as detected once the first of the lost nodes fails to answer a probe.

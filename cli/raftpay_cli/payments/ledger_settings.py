@@ -5,6 +5,8 @@ sets the time zone in which the ledger's days end.
 
 The ledger's `PeriodLock` has the last closed day, if any, and that time zone's offset from UTC. Recording a unit and
 closing a period cannot be undone, so those commands ask for an extra option where a mistake is likely.
+
+With `follows_switch`, a client also finds a standby cluster that has taken over, if --address lists it.
 """
 
 import re
@@ -119,7 +121,8 @@ def close(settings: CliSettings, day: str, confirm: str | None, mid_month: bool)
         # A day that is closed already needs no confirmation, and nothing changes.
         if (closed := lock.closed_through) and through <= closed:
             return _print_lock(settings, lock)
-        # Without --confirm, only say why the day cannot be closed, or what closing it would do.
+        # Without --confirm, only say why the day cannot be closed, or what closing it would do. The clock's `now`
+        # is in the ledger's time zone.
         if confirmed_day is None and through >= client.clock().now.date():
             raise ConfigError(f"nothing was closed. {through} is not over yet in {_zone(lock)}: name an earlier day")
         if confirmed_day is None:
@@ -131,6 +134,7 @@ def close(settings: CliSettings, day: str, confirm: str | None, mid_month: bool)
                 f"nothing was closed. This would close {days} through {through:%A, %d %B %Y}, in {_zone(lock)}, "
                 f"permanently. If that is right, add --confirm {through}{mid_month_option}"
             )
+        # The client refuses a confirmation of another day, and a day within a month unless `mid_month` is set.
         client.close_period(through, confirm=confirmed_day, mid_month=mid_month)
         settings.mark_done(_describe_lock(lock := PeriodLock(through, lock.offset_minutes)))
     return _print_lock(settings, lock)

@@ -137,6 +137,7 @@ def _secrets(config: ClusterConfig, site: KubernetesSite) -> Iterator[Mapping[st
 
 def _files(folder: Path, below: str) -> list[str]:
     """Return the paths, relative to `folder`, of the files in its subfolder `below` whose names contain a dot."""
+    # This leaves out the file `options` of a gateway or relay, which has the nodes' addresses for its systemd unit.
     return sorted(f"{below}/{path.name}" for path in (folder / below).glob("*.*"))
 
 

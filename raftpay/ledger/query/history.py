@@ -2,9 +2,13 @@
 
 The *base* is the row number below which rows are read from disk. A query that spans the base reads one side first and
 then the other, so no result, page or cursor depends on where the base is. queries.py builds on this module, and
-ledger.py calls `prefetch` before it applies a command.
+ledger.py calls `prefetch` before it applies a command. Rows below the base can still be in memory: the oldest block
+there begins at the row `transfers.firsts[0]`.
 
 A *row* is a transfer, the expiry of a hold, or a NOTE, which records an account change or ends a transaction (row.py).
+A hold's `link` is its number among all holds. The `link` of a transaction's note is the row of its first leg, and the
+note directly follows the last leg.
+
 Applying a command must not wait for the disk, so the old rows that it needs are *prefetched* into the tables first.
 Rows can also be read earlier still, and *kept* here until that prefetch. A method that returns `Slices` is a generator
 that yields wherever other work may run (slices.py).
@@ -191,6 +195,7 @@ class RowHistory:
         if candidates:
             yield from self._read_named(old, candidates, reversed_ids)
         refunded = yield from self._read_ancestors(old, refunded_ids, reversed_ids)
+        # Before command version 4, the statuses of holds and the refunded amounts never leave memory.
         if self._tables.evicts_outcomes:
             yield from self._read_outcomes(old)
         amounts = self._tables.transfers.reversed_amounts
@@ -211,6 +216,7 @@ class RowHistory:
                 old.legs[note.id] = yield from self._legs_of(note)
                 self._add_old(old, old.legs[note.id])
                 yield
+        # A hold can have later rows only in a ledger that has used the features for cards, such as adjustments.
         if self._tables.uses_cards:
             rows = chain(self._rows_among(old, candidates), *old.legs.values())
             old.newest = yield from self.last_successors(rows)

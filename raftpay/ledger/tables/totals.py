@@ -34,6 +34,7 @@ class AccountGroups(NamedTuple):
 
     prefix: str = ""
     depth: int = 0
+    # Reports use this to leave out the accounts of the audit log.
     hidden: str = ""
     after: str = ""
     until: str = ""

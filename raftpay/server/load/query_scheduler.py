@@ -318,7 +318,10 @@ class QueryScheduler:
 
 
 def _can_run_next_directly(queue: deque[PendingQuery], name: str) -> bool:
-    """Return whether the first two queries of a connection are light, and the second is still of the caller `name`."""
+    """Return whether the first two queries of a connection are light, and the second is still of the caller `name`.
+
+    A connection's caller changes when it logs in, and each query keeps the caller from the time of its arrival.
+    """
     if len(queue) < 2 or queue[0].is_heavy or queue[1].is_heavy:
         return False
     return queue[1].call.caller.name == name

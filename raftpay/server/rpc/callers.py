@@ -81,6 +81,7 @@ def with_current_rights(caller: Caller, access: Mapping[str, Access]) -> Caller:
 @lru_cache(maxsize=4096)
 def _caller_of_entry(entry: Access) -> Caller:
     """Return the Caller for an entry of the access list. A revoked entry has the role "", and gets no operations."""
+    # `plain_role` is the role without the expiry and the rights that may follow it, as in "payer -backdate +force".
     operations = known_client(entry.name, entry.plain_role).operations if entry.role else frozenset()
     return Caller(entry.name, operations, entry.accounts)
 
@@ -117,6 +118,7 @@ def caller_for_token(token: str, access: Mapping[str, Access]) -> Caller | None:
     for candidate in (token, token.removeprefix("\ufeff").strip()):
         # A token begins with its owner's name and a dot.
         entry = access.get(candidate.partition(".")[0])
+        # A revoked entry has an empty `token`, which matches no hash.
         if entry is not None and compare_digest(entry.token, token_hash(candidate)):
             return _caller_of_entry(entry)
     return None

@@ -101,6 +101,7 @@ def _lose_site(system: PaymentSystem, times: AutomationTimes, rng: random.Random
         old.unmount()
         drill_log.struck_at = time.monotonic()
         drill_log.disaster = f"{old.name} is lost"
+        # `unmount` has cut the site off from its backup, so the payments of this burst are lost with the site.
         before.shop.rush(_UNATTENDED_STEP, at_most_s=_UNBACKED_SHARE * times.lease_s)
         old.lose()
         sites.swap()

@@ -85,7 +85,8 @@ class SimCluster:
         """Stop all nodes as in a site outage, and keep them down until `switch_on` is called."""
         for member in self.members:
             member.is_off = True
-            # A damaged node is only killed, because a power loss could make its damage look like a torn write.
+            # A node is sound if no fault has damaged its disk or memory, or is about to. Any other node is only killed,
+            # because a power loss could make its damage look like a torn write.
             member.end(why="its site is down", is_power_lost=member.is_sound)
 
     def suspend(self, kind: SuspendKind) -> None:
@@ -260,6 +261,8 @@ def restored_cluster(
         for name in names
     }
     disks = {member.name: member.disk for member in cluster.members}
+    # `with_one_voter` clears the other nodes' incarnations in the member list, but their disks still need one.
+    # `fill_disks` gets those from `draw`, which by default does not use the run's seed.
     drawn_members = members
     if is_by_host:
         members = with_one_voter(members, names[0], members[names[0]].incarnation)

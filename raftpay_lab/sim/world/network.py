@@ -302,6 +302,7 @@ class Network:
                 link = host.links.get(target)
                 if link is None:
                     continue
+                # The waiting data will now be acknowledged, unless the other side has lost power.
                 link.is_stuck = link.is_orphan
                 self._schedule.after(self._rng.uniform(0, RETRANSMIT_S), self._arrive, link, link.epoch)
 
@@ -496,6 +497,7 @@ class Network:
 
     def _put_in_flight(self, link: _Link, payload: bytes | None) -> None:
         """Schedule the arrival of a message, after all earlier ones. A payload of None closes the connection."""
+        # `moment_s` is `now_s` plus any time for which the running node has stalled in this iteration of its loop.
         arrival_s = self._schedule.moment_s + self._delay_s(link.sender, link.receiver)
         if arrival_s < link.last_arrival_s:
             arrival_s = link.last_arrival_s
@@ -538,6 +540,7 @@ class Network:
         if isinstance(message, AppendEntries | FileChunk):
             host.partial_bytes[sender] = 0
         host.events.received(sender, message)
+        # The real transport reports a whole chunk of a file as progress too, like a part of a long message.
         if self.wires and isinstance(message, FileChunk):
             host.events.receiving(sender)
 
