@@ -59,6 +59,7 @@ _QUERIES: Final = {
         f"caller, {_METADATA}, transaction_id, {', '.join(BALANCES)}, is_internal, {', '.join(CARD_COLUMNS)} "
         f"FROM transfers WHERE {_ROWS}"
     ),
+    # A transaction's own row follows its legs, and decides which step of the export the transaction belongs to.
     "transactions": (
         f"SELECT first_row, id, legs, reverses, {_TIME}, caller, {_METADATA}, is_internal "
         f"FROM (SELECT *, first_row + legs AS row FROM transactions) WHERE {_ROWS}"
@@ -122,6 +123,7 @@ def time_after_accounts(segment: SegmentColumns, end: int) -> int:
 
 def _end(columns: TableColumns, times: Numbers, time: int) -> int:
     """Return the number of the table's first row whose value in `times` is at least `time`, or else the table's end."""
+    # `time` can be TIME_MAX + 1, which means no limit and does not fit into the array's 64-bit integers.
     late = np.flatnonzero(times > time - 1)
     return columns.first + int(late[0]) if len(late) else columns.last
 

@@ -34,7 +34,8 @@ _WINDOW_S: Final = 0.5
 _BUSY_WINDOWS_MIN: Final = 2
 # While requests are refused, one new connection is accepted in the time that this many requests take.
 _REQUESTS_PER_CONNECTION: Final = 64
-# The pause between new connections if requests are refused although the worker has time to spare.
+# The pause between new connections if requests are refused although the worker has time to spare. gateway.py also
+# reports the refusals of its limit on active tokens, which this module does not decide.
 _UNSATURATED_PAUSE_S: Final = 0.01
 
 

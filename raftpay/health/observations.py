@@ -121,6 +121,8 @@ class ClusterMoment:
     @property
     def leader(self) -> ObservedNode | None:
         """Return the leader of the highest term, or None. A leader that is cut off from the majority does not count."""
+        # `status.leads` is true only for a leader that is in contact with a majority. A sample records only the role,
+        # so at a past moment a leader that was cut off counts until it steps down, or another has a higher term.
         position_by_term = {}
         for position, node in enumerate(self.nodes):
             if (status := self.status(node)) is not None and status.leads:

@@ -187,6 +187,7 @@ class MissingSegments:
 
         Ids that rise over time lie above `_bounds`, and are ruled out as quickly as the index rules them out.
         """
+        # With None for the places to test, all ids are tested.
         places = places_within(PackedKeys.of(ids), None, self._bounds) if self._count else ()
         return [id_ for place in places if sortable(id_ := ids[place]) in self._union]
 

@@ -31,6 +31,7 @@ def events_since(ledger: Ledger, time: int) -> Iterator[Change]:
         next_position = try_position(page.cursor) or feed.extent
         # A position counts the rows and the accounts before it, and each of those is one event.
         passed_count = sum(next_position) - sum(position)
+        # While `time` is set, the feed leaves out the earlier events on purpose, so the counts may differ.
         assert time or len(page.items) == passed_count, "an event that is skipped here would be permanently lost"
         yield from page.items
         position = next_position

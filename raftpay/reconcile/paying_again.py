@@ -57,6 +57,7 @@ def has_open_loss(status: NodeStatus) -> bool | None:
     # A loss is recorded only when the restored ledger is opened.
     if state is LedgerState.UNOPENED or any(loss.is_open for loss in status.losses):
         return True
+    # In any other state the live ledger may be another cluster's, whose losses this node does not know.
     return False if state is LedgerState.LIVE else None
 
 

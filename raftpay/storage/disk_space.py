@@ -77,6 +77,7 @@ class SegmentAllocator:
 
     def prepare(self, name: str, size: int, *, is_filled: bool) -> None:
         """Start preallocating the next segment if there is space. Errors are ignored, as `take` will meet them too."""
+        # With `is_filled`, the disk also writes zeros to the whole file, which speeds up later fsyncs.
         with suppress(StorageError):
             if self._preparation is None and self._has_space(size):
                 self._preparation = self._disk.prepare(name, size, is_filled=is_filled)

@@ -1,7 +1,8 @@
 """When running as root, gives each newly created file to the user who owns its folder.
 
 Data files are readable only by their owner. If a command run with sudo left a file owned by root, the service's user
-could no longer start the node. Only newly created files change their owner, and no symbolic link is followed.
+could no longer start the node. Only newly created files change their owner, or with `inherit_owner_below` all files of
+a data directory that has just been filled. No symbolic link is followed.
 """
 
 import os
@@ -17,6 +18,7 @@ def inherit_owner(created: int | Path, folder: Path) -> None:
     with suppress(OSError):
         owner = folder.stat()
         if owner.st_uid != 0:
+            # Python refuses `follow_symlinks=False` for a descriptor, which has no link to follow anyway.
             os.chown(created, owner.st_uid, owner.st_gid, follow_symlinks=isinstance(created, int))
 
 

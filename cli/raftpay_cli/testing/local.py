@@ -55,6 +55,7 @@ def list_nodes(settings: CliSettings, data: Path | None) -> int:
 
 def _send_request(settings: CliSettings, data: Path | None, request: ControlRequest) -> int:
     answer = send(settings.directory(data), request)
+    # The supervisor has acted, so from here on the command exits with 0 even if printing fails.
     settings.mark_done(f"{answer.message}.")
     value = {"action": request.action, "node": answer.node, "message": answer.message}
     emit(value, is_json=settings.is_json, table=answer.message.splitlines)

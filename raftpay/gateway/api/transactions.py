@@ -63,6 +63,7 @@ class Closure(ApiInput, frozen=True):
 
 def _parse_bound(text: str | UnsetType) -> int | None:
     """Convert a condition's bound to a number, or None if it is not given. Clamp it to the lowest 64-bit integer."""
+    # A bound has up to 19 digits. MessagePack can encode every such positive number, but not every negative one.
     return None if text is UNSET else max(int(text), -AMOUNT_MAX - 1)
 
 
@@ -135,6 +136,8 @@ async def post_transaction(call: ApiCall, key: str, body: Capture) -> Transactio
     day = body.value_date or None
     forced = "forced" in body.flags
     outcome = await call.client.post_transaction(key, call.id, body.metadata or None, value_date=day, forced=forced)
+    # `Transaction(key)` needs no legs, here and for a void. The sent legs are used for the reply only if they have no
+    # flags. For any others, the node returns the whole record or it is looked up.
     return await _view_of_outcome(call, Transaction(key), outcome)
 
 

@@ -81,6 +81,7 @@ class AccountSegmentIndex(RunSet):
                         numbers = range(number + step, numbers.stop, step)
         except PageDamagedError:
             self.damaged.add(run.name)
+            # `RunSet` calls its `on_repaired` listeners only for the files in this set.
             self._found_in_use.add(run.name)
             yield from numbers
 
@@ -107,6 +108,7 @@ class AccountSegmentIndex(RunSet):
         """Choose the next background task. Merges come before indexing new segments, so that few files stay open."""
         task = super()._next_task(fan_in)
         span = range(self.segments, self.segments + self.width)
+        # `_tasks` has the unfinished tasks, and `_deferred` the spans of those that have failed and wait for a retry.
         if task or self._tasks:
             return task
         is_sealed = span.stop <= len(self._sealed)

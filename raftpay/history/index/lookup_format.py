@@ -139,6 +139,7 @@ def encode_lookup(
     segment: SegmentColumns, manifest: Manifest, files: list[StateFile], *, is_row_major: bool
 ) -> PagedContent:
     """Return the contents of a segment's lookup file: the header, then the sections, each starting on a new page."""
+    # Before the work on a segment with much text, return freed memory to the system, to lower the node's peak.
     make_room_for(segment)
     transfers = segment.transfers
     timestamps = transfers.numbers["timestamp"]

@@ -171,6 +171,7 @@ class AccountIndex:
                 index.extend_to(new.stop, are_built=False)
             if all(run.built is not None for run in index.runs):
                 return
+            # This lets later queries of the connection pass, and makes searches that need a build run one at a time.
             yield _BUILDING
             for number in range(len(index.runs)):
                 yield from self._build(number)

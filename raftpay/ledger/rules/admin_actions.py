@@ -98,6 +98,7 @@ def update_account(tables: LedgerTables, update: UpdateAccount, time: int) -> Op
     accounts.changed_metadata[number] = encoded
     for listener in accounts.on_metadata:
         listener(number, encoded)
+    # Unlike `operate`, this needs no test of the version, because the request exists only since version 4.
     tables.add_note(NoteKind.METADATA, number, NoteDetails(time=time), encoded)
     return OperatorResult.DONE
 
@@ -149,6 +150,7 @@ def apply_audit_event(tables: LedgerTables, request: AuditEvent, time: int, vers
         result = operate(tables, change, time)
         if result is not OperatorResult.DONE:
             return result
+    # DONE has the number 0 in all three kinds of result, so the one below serves for every kind of change.
     record_audit_event(tables, request, time, version)
     return OperatorResult.DONE
 

@@ -87,7 +87,8 @@ class TransferCreator:
     """Validates and applies transfers. It implements the EventCreator protocol of batches.py."""
 
     imported_flag: Final = IMPORTED
-    # Whether a partial refund may be marked as such in its row (`_needs_partial_mark`). replays.py turns this off.
+    # Whether a partial refund may be marked as such in its row (`_needs_partial_mark`). replays.py turns this off,
+    # because a replayed refund has an explicit amount even if its sender used TAKE_REST, and must match a retry.
     marks_partial_refunds = True
 
     def __init__(self, tables: LedgerTables) -> None:
@@ -99,7 +100,7 @@ class TransferCreator:
 
     def create(self, event: Transfer, time: int) -> CreateTransferResult:
         """Apply the transfer, or return the reason for refusing it. `time` is the event's time in nanoseconds."""
-        self._tables.count_work()
+        self._tables.count_work()  # This only reports progress during a long command. The count is not replicated.
         transfer_id = event.id
         flags = event.flags
         transfers = self._transfers
@@ -141,6 +142,7 @@ class TransferCreator:
 
     def record_refusal(self, event: Transfer, result: Result) -> None:
         """Remember the id as failed, if this refusal means that it must never succeed later (spent_ids.py)."""
+        # Before that version an overflow left the id free, and a replay of an old log must do the same.
         if self.version < CORRECTIONS_VERSION and result in _OVERFLOW_RESULTS:
             return
         if spends_id(result, flags=event.flags):

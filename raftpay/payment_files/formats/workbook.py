@@ -70,6 +70,7 @@ class _Sheet:
         """Yield each non-empty row of the sheet, together with whether it is hidden."""
         position = self.start
         # Seek each time, because all sheets share the file. A line that is no JSON array begins the next sheet.
+        # `seek` returns the position, which is never 0, because the sheet's own line comes before its rows.
         while self.file.seek(position) and (data := self.file.readline()).startswith(b"["):
             position += len(data)
             line, is_hidden, row = _ROW.decode(data)
@@ -84,6 +85,8 @@ def open_workbook(copy: FileCopy, options: PayOptions) -> TableSource:
     visible = {sheet.name: sheet for sheet in sheets if not sheet.is_hidden}
     sheet = _choose_sheet(visible, options)
     columns = find_header([sheet], options)
+    # `is_likely` says that a row names the required columns, except perhaps the payer and the currency, and so is
+    # probably the header.
     hidden_notes = _check_shown(sheet, columns, options) if columns.is_likely else []
     skips_after = columns.line if options.layout.hidden == "skip" else None
     table = TableSource(copy, options, [replace(sheet, skips_after=skips_after)])

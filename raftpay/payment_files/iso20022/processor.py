@@ -65,6 +65,7 @@ async def pay_message(data: bytes, client: AsyncClient, *, deadline_s: float | N
         due_numbers, due_batches = await asyncio.to_thread(_read, data, message, statuses)
         if clock_error is not None:
             raise clock_error
+        # The record has the ledger times at which the message was first seen and completed, or 0 for not yet.
         record = await submission.begin(client, message, deadline_s=deadline_s)
         for batch in due_batches:
             results = await submission.send(client, batch, deadline_s=deadline_s)
@@ -90,6 +91,7 @@ def _read(data: bytes, message: IsoMessage, statuses: PaymentStatuses) -> tuple[
     payments = []
     for number, (payment, identifiers) in enumerate(message.read(io.BytesIO(data)), 1):
         statuses.add(identifiers)
+        # `due` is the payment's execution date while that is still in the future, and "" once it may be paid.
         if not identifiers.due:
             numbers.append(number)
             payments.append(payment)

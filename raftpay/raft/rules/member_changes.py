@@ -183,11 +183,13 @@ class MemberChanges:
 
     def _plan_next_change(self) -> Members | None:
         """Return the configuration to propose now, which differs in at most one voter, or None if none is due."""
+        # Settled means that all members are plain voters, and that no hello shows a new disk or command version.
         if self._membership.is_settled:
             self._rounds.clear()
             return self._plan_automatic_replacement()
         members = self._membership.members
         hellos = self._membership.connected_hellos()
+        # A learner can win an election if the others lack the entry that demoted it (elections.py).
         if self._state.leader is not None and self._membership.is_learner:
             return with_voter(members, self._state.leader)  # A learner that won an election becomes a voter at once.
         connected_members = [name for name in hellos if name in members]
@@ -279,6 +281,7 @@ class MemberChanges:
         all_voters = voters(self._membership.members)
         complete_voters = [voter for voter in all_voters if not self._is_known_partial(voter)]
         has_one_copy_left = len(all_voters) > 1 and len(complete_voters) == 1
+        # A peer with all history up to `needed_index` has everything that this leader can lack.
         return has_one_copy_left and not history.has_up_to(name, history.needed_index)
 
     def _is_known_partial(self, name: str) -> bool:

@@ -65,8 +65,12 @@ class EntryFetcher:
     async def _fill(self, gaps: Iterable[Gap]) -> None:
         """Fill these gaps in order, and stop at the first for which the peer lacks the witnesses or the entries."""
         for gap in gaps:
+            # A gap has no witness if its term is known. Otherwise its last witness is the later one, and the entry
+            # before the gap may be a witness too.
             witnesses = list(gap.witnesses)
             if witnesses:
+                # If the log's end is lost, that witness's index is only a lower bound: the peer's entries of the
+                # witness's term may begin further on.
                 witnesses[-1] = await self._skip_older_terms(witnesses[-1], gap.terms.start)
             if not await self._peer_has(witnesses):
                 return

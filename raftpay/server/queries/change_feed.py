@@ -87,6 +87,7 @@ def _reported_losses(lineages: Lineages, epoch: Epoch, bootstrap_id: int) -> lis
 
     The loss of a restore is withheld until an operator opens the ledger, because the restore could be abandoned.
     """
+    # A ledger with a successor is closed because another cluster has taken over, so it awaits no opening.
     if epoch.is_open or epoch.successor:
         return list(lineages.losses)
     return [loss for loss in lineages.losses if loss.lineage != f"{bootstrap_id:x}"]
@@ -129,6 +130,7 @@ def _cursor_error(
     """Return the error that says why the request's cursor names no position in this node's ledger."""
     # The text is repeated in the error messages, so its length is limited.
     after = request.after[:80]
+    # The feed has no end until the first command of version 4 has fixed the order of the account openings.
     if after == "end":
         return Rejected(
             "the end of the events is not known while a node has an older release: upgrade all nodes, then wait ten "

@@ -75,6 +75,7 @@ class Admission:
             ScopeCheck(replica.ledger),
             Quotas(config.limits, replica.ledger),
             self.history_gate,
+            # A request whose weight is at most `small_events_max` counts as small, and is not read ahead.
             ReadAhead(replica.ledger, replica.archive, config.limits, priority, small_events_max=small_events_max),
         )
         # The scheduler has each connection's queue. Queries have their own, so that no write waits behind them.
@@ -115,6 +116,7 @@ class Admission:
         write.arrived_s = self._loop.time()
         self._waiting[write] = None
         needs_scope_check = bool(write.prefix)
+        # To the scheduler, work is heavy if it may load more than LIGHT_ROWS_MAX rows.
         is_heavy = needs_scope_check and write.request.event_count > LIGHT_ROWS_MAX
         scheduler.add(call, self._admit(write, stages), is_heavy=is_heavy)
 

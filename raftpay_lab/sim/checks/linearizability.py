@@ -245,6 +245,7 @@ class RequestHistory:
         For a cluster that took over from another, `begun` gives the last log index that it inherited and its first
         epoch.
         """
+        # `restored` has the digest of each snapshot that a node has loaded, by the index of its last entry.
         audit = _Audit(self._trace, self.attempts, self.queries, self._sizes)
         epoch = Epoch()
         for index in sorted(committed):
@@ -371,6 +372,8 @@ def _recompute_answer(ledger: Ledger, query: RecordedQuery, epoch: Epoch) -> byt
     lineage = epoch.lineage
     if query.operation in (Operations.changes, Operations.packed_changes):
         page = Operations.changes.reply_decoder.decode(_decode_response(query.response).result)
+        # The last argument is the cluster's bootstrap id, which the audit is not given. The sent cursor supplies it if
+        # the epoch has no lineage.
         context = QueryContext(query.index, epoch, epoch.lineage or int(lineage_of(page.cursor), 16))
     answer = _ANSWERS[query.operation](ledger, context, strip_lineage(query.request, lineage))
     reply = with_lineage(run_slices(answer) if isinstance(answer, Generator) else answer, lineage)

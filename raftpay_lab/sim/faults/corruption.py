@@ -180,6 +180,7 @@ def corrupt_balance(member: SimNode, rng: random.Random, struck: Counter[tuple[s
         return False
     member.altered_row = rng.choice(rows)
     accounts.credits_posted[member.altered_row] ^= 1 << rng.randrange(40)
+    # The injector starts no misdirected write on a node with this mark, and no longer counts the node as intact.
     member.is_threatened = True
     faults_before = struck.total()
     schedule = member.world.schedule
@@ -190,6 +191,7 @@ def corrupt_balance(member: SimNode, rng: random.Random, struck: Counter[tuple[s
 
         `history.floor` is the latest ledger time in any answer, and `earlier_floor` is its value at the last poll.
         """
+        # The injector counts this fault only after `corrupt_balance` has returned, which explains the 1.
         is_only_fault = struck.total() == faults_before + 1 and not under_way
         if member.process is not process or not is_altered(member) or not is_only_fault:
             return

@@ -142,6 +142,7 @@ class StoreRoute:
 
     def environment(self, host: ThreadHost, name: str, knock: Callable[[str], bool | None]) -> BackupEnvironment:
         """Return the store, threads and clock through which the named node reaches the backup."""
+        # `knock` tests whether anything listens at "host:port". A takeover uses it to look for the old cluster's nodes.
         return BackupEnvironment(
             open_store=partial(self.open_store, name=name),
             threads=lambda _loop: SimSteps(host, partial(self._draw_step_delay_s, name), lambda: self.clock.waited_s),
