@@ -223,6 +223,8 @@ class _PaymentIntake:
     def _use_register(self, content: str) -> None:
         """Look the file up under the digest `content` from now on. That is its own digest, or its original's."""
         source = self._given
+        # The register normally also looks under the digest of the bytes alone, which ignores options such as --map. A
+        # copy is to find its original's runs, so its own bytes are left out.
         bytes_digest = "" if self._original else self._given.copy.content
         self._register = FileRegister(self._client, content=content, name=source.name, bytes_digest=bytes_digest)
         self._older = OlderReleases(source, form_of(self._options), self._client, self._register, self._on_notice)
@@ -265,6 +267,7 @@ class _PaymentIntake:
         # A fully paid file without holds gets no batches. Only legacy_api.py sends it again, to count its lines.
         if run.is_over and not self._options.is_lenient:
             return PreparedFile(CheckedBatches(Noun.PAYMENTS, self._options.report_path.parent), run)
+        # A run is `listed` if other files have paid some of its lines. The register then lists each line's id.
         if is_resumed or earlier or run.listed:
             await self._assign_final_ids(choice)
         if is_resumed:
@@ -310,6 +313,7 @@ class _PaymentIntake:
         is_original = is_well_formed and original is None
         if choice.run.has_ids:
             return await self._begin_with_ids(choice, difference, is_original=is_original)
+        # `marks` adds the min-hashes that older releases would have recorded, if they parse this file differently.
         similar_runs = await self._register.runs_like([*self._min_hashes, *self._older.marks()])
         # The run that this file would get if it were a version of the similar file.
         as_version = choose_run(similar_runs, self._version, run_name=self._run_name)
@@ -441,6 +445,7 @@ class _PaymentIntake:
         since = choice.earlier[-1].replaced_at if choice.earlier else 0
         recent = RecentFiles(self._client, self._register, deadline_s=self._options.patience_s, since=since)
         checked = self._checked[-1]
+        # The key `family` is shared by the runs of all versions of the same payments.
         for file in await self._copy_search().find_unsettled(choice.run, checked.sketch):
             recent.files[file.run.family] = file
         if copied := await self._find_copied(choice.run, checked):
@@ -516,6 +521,7 @@ class _PaymentIntake:
         if self._original or self._version.content in known or self._options.is_lenient:
             return False
         self._original = original
+        # Keep the parser whose payments have matched, because from now on `_choose_parser` always returns `_given`.
         self._given = self._source
         self._version = replace(self._version, content=original.content, lines=original.lines)
         self._use_register(original.content)
@@ -604,6 +610,7 @@ class _PaymentIntake:
         """Make one pass over the file with the ids of `run`, and append its batches to `_checked`."""
         make_id = self._older.make_id(run)
         self._fingerprint = FileFingerprint()
+        # `shift` is 1 for a table without a header, and otherwise 0. It makes the lines count as if there were one.
         shift = self._source.shift
         original_lines = self._original.numbers() if self._original else None
         # A copy of `_original` takes that file's line numbers, so that its payments get the same ids.
@@ -636,6 +643,8 @@ class _PaymentIntake:
     def _paid_id(self, line: int, payment: Transfer) -> str | None:
         """Return the id with which another file or an earlier version has paid this line, or None if it is unpaid."""
         paid_id = self._paid.get(payment.id)
+        # Without ids, `paid_id` is another file's payment, so the line is not matched with the earlier versions. With
+        # ids, it is this line's id as another release's parser reads it, and the line is matched under that id.
         if self._earlier is None or (paid_id and not self._version.has_ids):
             return paid_id
         return self._earlier.take(line, msgspec.structs.replace(payment, id=paid_id) if paid_id else payment) or paid_id

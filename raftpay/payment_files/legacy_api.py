@@ -69,6 +69,7 @@ def _to_current_options(options: PayOptions) -> payment_files.PayOptions:
         deadline_s=options.deadline_s,
         patience_s=options.patience_s,
         run=options.run or "",
+        # The first build took "" as a name like any other, whereas `run=""` now means that no name is given.
         is_run_empty=options.run == "",
         report=options.report,
         exponents=options.exponents,

@@ -105,6 +105,8 @@ def next_run(history: Sequence[FileRun], version: FileVersion, *, run_name: str)
 
 def _has_lost_ids(run: FileRun) -> bool:
     """Return whether another file took over this run's unpaid lines and used up their ids, so a new run is needed."""
+    # Ids from an id column do not depend on the run. Nor do those of an `adopted` run, which continues a file that was
+    # begun before release 0.1.0, with ids derived from a name.
     return run.replaced_at > 0 and not (run.has_ids or run.adopted)
 
 
@@ -218,6 +220,8 @@ class EarlierPayments:
             # A `listed` run has the ids of other files' payments among its own, and those may be of any age.
             since = 0 if run.listed else runs[0].since
             spends_ids = is_final and not run.has_ids
+            # A refused payment is retried under a new id. With `is_retry`, the submitter sends our record under that
+            # next id, which uses it up too.
             submitter = PaymentSubmitter(client, is_retry=spends_ids)
             line = 2  # The first line below the header.
             async for ids in register.ids(run):

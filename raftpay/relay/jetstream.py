@@ -156,6 +156,7 @@ class NatsConnection:
             self._on_closed()
 
         # Disable the library's reconnects, which would buffer events. The relay does its own retrying.
+        # The library also applies `max_reconnect_attempts` to the first connection, and takes 0 for no limit.
         no_reconnects: Options = {"allow_reconnect": False, "max_reconnect_attempts": 1, "reconnect_time_wait": 0}
         for _ in range(len(self._candidates)):
             await self.aclose()
@@ -228,6 +229,7 @@ class NatsConnection:
         # The stream that gets the copy would compare the header with its own sequence number, and drop the event.
         if config.republish:
             return "the stream republishes its messages"
+        # Older servers also keep that header when they copy a message into a stream that has this one as its source.
         version = self.client.connected_server_version
         if (version.major, version.minor, version.patch) < (2, 10, 14):
             others = await self.client.jetstream().streams_info()
@@ -300,6 +302,7 @@ class JetStreamSender:
     `subjects` lists the subjects of all endpoints that use the same stream. Invalid settings raise ConfigError.
     """
 
+    # delivery.py makes only one call of `send` at a time, so that all events stay in order.
     concurrency = 1
 
     def __init__(self, endpoint: Nats, folder: Path, subjects: list[str]) -> None:
@@ -460,6 +463,7 @@ class JetStreamSender:
             attempts.is_refused = problem.err_code in (_WRONG_SEQUENCE, _TOO_LARGE)
             problems.append(None if may_retry_at_once else problem)
         if stored_none and problems[0]:
+            # Only JetStream's own errors have a code. The problem that no stream listens (`_record_ack`) has none.
             if not problems[0].err_code:
                 # Clearing the inbox forces a reconnect, which tries another server and recreates a missing stream.
                 self._inbox = ""

@@ -174,6 +174,7 @@ class Relay:
                 follower = EndpointFollower(self._source, endpoint, sender, position)
                 follower.certificate_expiry = endpoint.certificate_expiry(self._folder)
                 self.followers.append(follower)
+            # This raises ConfigError if the ledger is a test copy, unless `allows_copy` is set.
             self._source.check_real(is_copy=(await retry_until_answered(self._source.client.status)).epoch.is_copy)
             try:
                 async with asyncio.TaskGroup() as tasks:
@@ -200,6 +201,7 @@ class Relay:
         """Reload every endpoint's secrets and certificates. The credentials for the cluster need no reload."""
         for follower in self.followers:
             if self._try_reload(follower):
+                # An operator's reload also resumes an endpoint that an HTTP 410 reply has stopped.
                 follower.resumes_with_next_sender = True
 
     def _try_reload(self, follower: EndpointFollower) -> bool:

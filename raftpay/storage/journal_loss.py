@@ -39,6 +39,7 @@ def check_has_journal(disk: Disk, cluster_id: str) -> None:
     has_lost_entries = metadata.synced_index > 0 and has_only_superblock
     # `vote_progress` is the term and vote as one number that only rises. It is 0 if none was recorded.
     has_recorded_term = metadata.vote_progress > 0
+    # Without a recorded term, there is nothing to compare with the hard state. Opening the journal then decides.
     if not has_lost_entries or not has_recorded_term:
         return
     # Release 0.6.0 does not update the mirror. A later term or vote in the hard state shows that the node went on

@@ -132,7 +132,7 @@ def status(settings: CliSettings) -> int:
     """
     with open_client(settings) as client:
         node_status = client.status()
-        # `is_ready` is true only on a leader that serves requests.
+        # `is_ready` is true only on a leader that serves requests. With --local, the user wants this node's own view.
         if not node_status.is_ready and node_status.leader_address and not settings.is_local:
             # A follower may lack the latest report, so ask the leader. If it is unreachable, use the follower's answer.
             with contextlib.suppress(NotCommitted):
@@ -176,6 +176,7 @@ def _steer(settings: CliSettings, request: SteerRelayRequest, result: str) -> in
 
     # The reply is the endpoint's id: its name, "@" and a short hash.
     endpoint_id = asyncio.run(ask())
+    # From here on the command exits with 0 even if printing fails, so that a script does not repeat the request.
     settings.mark_done(done := f"{endpoint_id.partition('@')[0]} {result}.")
     emit({"endpoint": endpoint_id, "action": request.action}, is_json=settings.is_json, table=lambda: [done])
     return ExitCode.OK

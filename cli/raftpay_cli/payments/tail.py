@@ -96,6 +96,7 @@ def tail(
         settings.lock(cursor_file)
         cursor = saved_cursor(cursor_file) or after
         end_last_line(_LINE_START)
+    # With `follows_switch`, the client also finds a standby that takes over, if --address lists it.
     with open_client(settings, follows_switch=True) as client:
         read: _PageReader = partial(_read_page, client, internal=not no_internal, rewind=rewind)
         if not settings.is_json:
@@ -103,6 +104,7 @@ def tail(
         try:
             for number, page in enumerate(_pages(read, cursor, follow=not no_follow, has_lock=cursor_file is not None)):
                 if number == 0:
+                    # If the token sees only some accounts, say once that the output leaves out the others.
                     report_limit(settings, client)
                 _print_page(page, cursor, is_json=settings.is_json)
                 if not _try_to_finish_page(page, cursor, cursor_file):
@@ -154,6 +156,7 @@ def _with_unit_lookup(client: Client, read: _PageReader) -> _PageReader:
     def read_with_units(after: str, *, wait_s: float) -> ChangePage:
         page = read(after, wait_s=wait_s)
         currencies = {change.transfer.currency if change.transfer else change.currency for change in page.items}
+        # FIXED has the currencies whose decimals no user can set, such as those of ISO 4217.
         if currencies - FIXED - units.keys() - {""}:
             units.update(client.units())
         return page
@@ -213,6 +216,7 @@ def _pages(read: _PageReader, after: str, *, follow: bool, has_lock: bool) -> It
         if has_lock and has_lost_reader():
             return
         try:
+            # After a failure, do not wait for an event, so that the cluster's return is reported at once.
             page = read(page.cursor, wait_s=wait_s if follow and not is_unreachable else 0.0)
         except NotCommitted as error:
             if not follow:

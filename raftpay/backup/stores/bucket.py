@@ -128,6 +128,7 @@ class BucketStore:
         self._marked: set[str] = set()
 
     def put_new(self, name: str, data: bytes, *, if_unsure: bool = False) -> bool:
+        # The result says whether this call has created the object. `if_unsure` is the result if that cannot be told.
         with self._explain_errors("writing", name):
             pauses_s = iter(_CONFLICT_PAUSES_S)
             while True:
@@ -273,6 +274,7 @@ class BucketStore:
         if self.has(_ABSENT_OBJECT):
             raise StorageError(f"{self._url} has an object {_ABSENT_OBJECT}, which raftpay never writes. {NOT_S3}")
 
+    # These two let a folder store notice that another folder has taken its place. A bucket has no such identity.
     def identity(self) -> str:
         return ""
 

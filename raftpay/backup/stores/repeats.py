@@ -99,6 +99,7 @@ class RepeatedRequest(Generic[_Answer]):
                 continue
             if isinstance(outcome, tuple):
                 return outcome[0]
+            # `detached` copies an error without its traceback, which would keep this frame in a reference cycle.
             if not isinstance(outcome, S3ReplyError):
                 raise detached(outcome)
             outcome.is_repeated = self._attempt_count > 1

@@ -531,7 +531,7 @@ class _Page:
                 self.size += len(hold.metadata)
             elif row.flags != NOTE:
                 event = self._audit_change(row, move) if row.debit == audit_account else move
-            elif not row.id:
+            elif not row.id:  # A note without an id records an account change.
                 event = self._account_change(row, move)
             # Any other note ends a transaction, and its link is the row of the first leg.
             elif row.link < self.at.row:

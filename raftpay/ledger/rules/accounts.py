@@ -101,6 +101,7 @@ class AccountOpener:
         # Compare with the limit that the account was opened with, because an operator may have changed it since.
         if event.overdraft_limit != accounts.first_limit(number):
             return CreateAccountResult.EXISTS_WITH_DIFFERENT_OVERDRAFT_LIMIT
+        # A request without metadata counts as a retry whatever metadata the account was opened with.
         if event.metadata and encode_metadata(event.metadata) != accounts.details.metadata(number):
             return CreateAccountResult.EXISTS_WITH_DIFFERENT_METADATA
         return CreateAccountResult.EXISTS
@@ -169,6 +170,7 @@ def _try_encode(events: Sequence[Account]) -> bytes | None:
 
 def accounts_read_by(command: Command, accounts: Accounts) -> list[int]:
     """Return the numbers of the existing accounts that the command must read: those that it changes or resends."""
+    # An account's reference and metadata may be on disk. The caller prefetches those of these accounts.
     requests = list[object](command.requests)
     for replay in command.requests:
         if isinstance(replay, ReplaySteps):

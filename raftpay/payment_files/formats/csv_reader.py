@@ -233,6 +233,7 @@ class TableRow(NamedTuple):
     # Why the row is unusable, or "".
     problem: str = ""
     # If this is the last row and the file does not end with a line break, the row's last character. Otherwise "".
+    # table_checks.py uses it to notice a file that may be truncated.
     tail: str = ""
 
 
@@ -249,7 +250,8 @@ class CsvReader:
     name: str
     encoding: str = "UTF-8"
     separator: str = ","
-    # Whether to follow RFC 4180 strictly, so that a quote after a space is an ordinary character.
+    # Whether to follow RFC 4180 strictly, so that a quote after a space is an ordinary character. This is set to read a
+    # file as release 0.2.0 did.
     is_plain: bool = False
     # Set once a quoted field with spaces around it has been read.
     has_padded_quotes: bool = False

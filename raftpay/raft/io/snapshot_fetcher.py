@@ -240,6 +240,7 @@ class SnapshotFetcher:
                 if not isinstance(error, OtherBytesError):
                     logger.warning("fetched file rejected from=%s error=%s", peer, error.found)
                 self.damaged.setdefault(file.name, set()).add(peer)
+                # This makes the peer check its own copy of the file.
                 self.files.send(peer, FileDamaged(name=file.name))
             elif error is not None:
                 raise error
@@ -296,6 +297,7 @@ class SnapshotFetcher:
                 wanted.update(other_copy_name(file.name) for file in lacking)
                 wanted.add(part_name(offer.digest))
                 self.store.forget(name for name in self.store.parts() if name not in wanted)
+                # Missing `.list` files are fetched first and alone, because they name further files.
                 self.lacking.extend(first_to_fetch(lacking))
                 self._fetch_more()
 
@@ -349,6 +351,7 @@ class SnapshotFetcher:
             self._note_disk_full(error)
         if is_installed:
             self.damaged.clear()
+            # `adopt` registers the snapshot, and returns the names of the snapshots that it makes obsolete.
             self.store.forget(self.store.adopt(info))
             self.full_until_s = None
         self.run(loaded.free(), lambda _: None)

@@ -132,6 +132,7 @@ class ScopeCheck:
         self._ledger = ledger
 
     def try_pass(self, write: QueuedWrite) -> bool:
+        # A caller without a prefix is not limited, and passes at once. For any other write, admission.py calls `check`.
         return not write.prefix
 
     def check(self, write: QueuedWrite) -> Slices[None]:

@@ -74,6 +74,7 @@ class VolumeFaults:
         """Restart a node on an empty disk, and return a function that remounts its own. Return None if unsafe now."""
         if rng.random() < ALL_SHARE:
             return self._all_volumes()
+        # `may_lose` says that a majority of intact disks would remain without this node's.
         if self._are_all_out or not self._is_sound(member) or not self._membership_changer.may_lose(member.name):
             return None
         volume = self._take_out(member)
@@ -84,6 +85,8 @@ class VolumeFaults:
             # Remounting loses what the node stored on its temporary disk. Do it only if a majority stays intact.
             if member.disk is stand_in and self._is_sound(member) and self._membership_changer.may_lose(member.name):
                 self._put_in(member, volume)
+                # The node does not count as intact until it knows a leader again, because a leader may still get a
+                # handshake that announces the empty disk.
                 self._membership_changer.remounted.add(member.name)
 
         return mount
@@ -199,6 +202,8 @@ class VolumeFaults:
     # ---- swapping disks in and out
 
     def _is_sound(self, member: SimNode) -> bool:
+        # A sound node has no damage to its disk or memory, and none is pending. An absent one is not a member, and
+        # stays down.
         return member.is_sound and not member.is_absent
 
     def _notes_of(self, member: SimNode) -> list[Any]:  # Any: one value from each dict of `RaftInvariants.of_disks`
@@ -215,6 +220,7 @@ class VolumeFaults:
         member.end(why="killed, its data directory is another one")
         member.wipe()
         member.disk = volume.disk
+        # SYNC_S is the normal speed, so this ends any slowness that the disk had when it was taken out or copied.
         member.slow_disk(SYNC_S)
         for notes, note in zip(self._invariants.of_disks(), volume.notes, strict=True):
             if note is not None:
