@@ -119,6 +119,7 @@ class Router:
         """
         given_but_removed = clusters.former.intersection(self._given)
         self.addresses = [address for address in self.addresses if address not in clusters.former]
+        # This brings back a given address even if its member was removed.
         for address in (*clusters.members, *self._given):
             self._try_add(address)
         self._last_resort = given_but_removed or set(clusters.members).difference(self._given)

@@ -57,6 +57,7 @@ def summary_of(segment: SegmentColumns, manifest: Manifest) -> bytes:
     """Return the encoded `SegmentSummary` of a segment."""
     numbers = segment.transfers.numbers
     times = numbers["timestamp"]
+    # In a row that has a target, the column "link" holds the target's row number.
     targets = numbers["link"][numbers["flags"] & TARGETED != 0]
     summary = SegmentSummary(
         manifest,

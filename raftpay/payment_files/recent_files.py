@@ -52,6 +52,8 @@ async def lookup_payments(client: AsyncClient, ids: Sequence[str], deadline_s: f
         records = list(await client.lookup_transfers(ids))
         places = [place for place, record in enumerate(records) if _may_be_retried(record)]
         if places:
+            # This pays nothing: a probe has no amount, so the ledger only says whether its id is used. The submitter
+            # follows each refused id to that of its retry, and returns the id that the line has in the ledger.
             _, current_ids = await PaymentSubmitter(client).pay(
                 [id_probe(ids[place]) for place in places], deadline_s=deadline_s
             )
@@ -118,6 +120,7 @@ class RecentFiles:
         Return the runs that began, ended or were copied, and the pieces of each new sketch's text by its digest.
         """
         # The next three are keyed by a run's history and number.
+        # A *history* is the digest of a file's first version, and its runs are numbered from 1.
         begun = dict[tuple[str, int], FileRun]()
         ended_or_copied = set[tuple[str, int]]()
         sketch_digests = dict[tuple[str, int], str]()

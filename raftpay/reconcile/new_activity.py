@@ -21,6 +21,7 @@ _FILTER_BYTES: Final = 2**_POSITION_BITS // 8
 
 def is_retry(record: TransferRecord) -> bool:
     """Return whether `raftpay pay --retry-refused` has made this payment."""
+    # A transfer from the account FILES is a bookkeeping record of `raftpay pay`, and never a payment.
     return record.id.startswith(RETRY_PREFIX) and record.debit_account != FILES
 
 

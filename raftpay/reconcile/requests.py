@@ -31,6 +31,7 @@ def as_sent(record: TransferRecord) -> Transfer:
         flags=0 if record.debit_account == FILES else flags,
         reference=record.reference,
         currency=record.currency,
+        # A record may name a continuation of a hold, such as "ID 2". A request may name only "ID".
         target_id=hold_id(record.target_id),
         timeout_s=record.timeout_s,
         metadata=record.metadata or None,
@@ -56,6 +57,7 @@ def as_opened(then: AccountRecord, *, is_last: bool) -> Account:
     """Return the request that opens this account again. If `is_last`, it ends its chain, and so loses LINKED."""
     flags = then.flags & ~LINKED if is_last else then.flags
     metadata = then.metadata or None
+    # `created_at` goes into the request's `timestamp`, which a replay uses only if the account was imported.
     return Account(
         then.id, then.currency, then.code, flags, then.reference, then.overdraft_limit, then.created_at, metadata
     )

@@ -156,6 +156,9 @@ class Service:
         self._add_recovery_handlers(self.handlers)
 
     def _add_ledger_handlers(self, table: HandlerTable) -> None:
+        # In each `table.add`, the argument after the handler says which accounts a caller must own if it is limited
+        # to a prefix. With ALL_ACCOUNTS no such caller may send the request, and with NO_ACCOUNT any may. A write is
+        # *guarded* by default: it needs this node to lead an open ledger, whose lineage the client must not contradict.
         table.add_batch(Operations.create_accounts, self.writes.create_accounts)
         table.add_batch(Operations.create_transfers, self.writes.create_transfers)
         table.add_batch(Operations.create_transactions, self.writes.create_transactions)
@@ -230,6 +233,7 @@ class Service:
             request = self._read_large(read) if call.size_bytes > _LARGE_BYTES else read()
             if caller.accounts:  # The caller is limited to the accounts with this prefix.
                 if isinstance(request, requests.CheckedRequest):
+                    # Compiled code approves the transfers that it can, and notes which are left to check.
                     request = screened(self._ledger, request, caller.name)
                 if complaint := scope_violation(operation, handler.uses, request, caller.accounts):
                     call.refuse(FORBIDDEN, scope_refusal(caller.name, caller.accounts, complaint))
@@ -352,6 +356,8 @@ class Service:
         """
         why: str | None = None
         if request == _PROBE:
+            # `raftpay node ready` of earlier releases takes the answer to a probe to mean that this node has all
+            # history. So a node that is still fetching history may refuse it.
             why = self._fetcher.probe_refusal()
         elif has_passed_barrier:
             if self._checked_slice != (slice_count := self.reads.slice_count):

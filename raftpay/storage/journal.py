@@ -153,6 +153,8 @@ class Journal:
                 "value that any node has had, and start this node again",
             )
         segment = self._active
+        # Each record says how far the journal was synced, which helps a recovery to tell damage from a torn write. The
+        # random salt seeds its crcs, so that no client can craft a payload that passes for a record.
         record = encode_record(self._superblock.current.salt, index, term, self.synced_index, payload)
         start = segment.end
         if start + len(record) > segment.size:
@@ -668,6 +670,7 @@ class Journal:
         assert first <= last <= segment.last_index, (first, last, segment.last_index)
         start = segment.offset_of(first)
         stop = segment.offset_of(last + 1)
+        # Each record names an earlier index that was synced. The rewritten entries do not count as synced (rule 5).
         durable_index = min(first - 1, self.synced_index)
         data = b"".join(
             encode_record(self._superblock.current.salt, index, self.term_at(index), durable_index, payload)

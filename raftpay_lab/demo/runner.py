@@ -247,6 +247,7 @@ def _pay(
         batch=options.batch,
         patience_s=_PAY_PATIENCE_S,
         report=sample.payments.with_name(REFUSED_NAME),
+        # Some of the flawed payments are malformed lines, and by default those keep the whole file from being sent.
         skips_malformed=True,
     )
     with ThreadPoolExecutor(max_workers=1, thread_name_prefix="raftpay-failover") as thread:

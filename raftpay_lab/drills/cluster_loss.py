@@ -6,6 +6,7 @@ backup into a temporary copy, as if that cluster had been lost at that moment.
 
 While a test cluster runs, `Payers` (load.py) pay and remember every answer. Each drill writes its measurements and
 findings into a `DrillLog` (report.py). A drill on a test cluster reports its progress through the callback `say`.
+Between its phases it waits for `DrillLog.step` more payments.
 """
 
 import shutil
@@ -124,6 +125,7 @@ def verify_and_resend(
     verdict = verify_ledger(nodes_of(cluster), payers, until_ns=until_ns)
     drill_log.findings += verdict.findings
     drill_log.lost = payments(payers, verdict.missing)
+    # The open payments were sent but never answered.
     drill_log.at_risk = payments(payers, [*verdict.missing, *payers.open()])
     if verdict.missing:
         acknowledged_ns = [payers.acknowledged_at(number) or 0 for number in payers.acknowledged()]

@@ -3,6 +3,8 @@
 Each command returns its exit code. `emit` prints a result as JSON with --json, and otherwise as text. After a change,
 `settings.mark_done` fixes the exit code, so that a failure to print cannot make a script repeat the change. `account
 load` and `account close` are defined beside the commands whose code they share.
+
+With `follows_switch`, the client also finds a standby cluster that has taken over, if --address lists it.
 """
 
 from collections.abc import Iterator

@@ -290,7 +290,9 @@ def _exit_code(summary: Summary) -> ExitCode:
         return ExitCode.DONE_BEFORE
     if summary.ending == "stopped":
         return ExitCode.INTERRUPTED
-    if summary.ending == "refused":  # The cluster took no more requests from this client.
+    # The cluster took no more requests from this client, and some lines may be in the ledger. If none can be, `PayRun`
+    # raises ConfigError instead.
+    if summary.ending == "refused":
         return ExitCode.OUTCOME_UNKNOWN
     if summary.ending == "no_majority":
         return ExitCode.OUTCOME_UNKNOWN if summary.may_have_happened else ExitCode.NOT_COMMITTED

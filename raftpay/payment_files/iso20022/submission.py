@@ -197,7 +197,8 @@ async def _with_originals(client: AsyncClient, returns: Sequence[Transfer], dead
     resolved = []
     for payment_return, earlier, original_by_id in zip(returns, earlier_returns, originals_by_id, strict=True):
         if earlier is not None:
-            # This return was made before, so it keeps the target that it had then.
+            # This return was made before, so it keeps the target that it had then. Its stored metadata may have ids
+            # that were copied from the original. The ledger compares a retry's metadata only if it has any.
             resolved.append(replace(payment_return, target_id=earlier.target_id, metadata=None))
         elif original := original_by_id or await _search_original(client, payment_return, deadline_s):
             ids = {key: text for key, text in original.metadata.items() if key in (values.END_TO_END_ID, values.UETR)}

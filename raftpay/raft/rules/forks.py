@@ -58,7 +58,8 @@ class Forks:
         own = self._log.outline()
         if shared_indexes(own, hello.outline):
             return
-        # The outlines do not overlap, so comparing them may have missed a fork.
+        # The outlines do not overlap, so comparing them may have missed a fork. The hello's watermark is the peer's
+        # record of *this* node's disk. It applies only if it names our present data directory (the incarnation).
         watermark = hello.watermark
         has_peer_seen_fork = watermark.fork_index > 0 and watermark.incarnation == self._log.hard_state.incarnation
         is_peer_ahead_in_our_term = hello.outline.starts[-1].term == own.term and hello.last_index > own.last_index
@@ -81,6 +82,8 @@ class Forks:
 
     def compare(self, peer: str, outline: LogOutline) -> None:
         """Record a fork if the peer's outline shows one, and forget a recorded fork if the logs now agree."""
+        # `committed_ns` is the time of the last committed command. It can show a fork between outlines that share no
+        # index, because in one log an earlier entry never has a later time.
         is_timed = outline.committed_ns > 0  # Our own time may need a disk read, and is useless without the peer's.
         own = self._log.timed_outline() if is_timed else self._log.outline()
         if (index := try_find_fork(own, outline)) is not None:

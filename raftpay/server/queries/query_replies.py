@@ -139,6 +139,7 @@ def sum_part(ledger: Ledger, lineage: int, request: BalancesRequest) -> Slices[d
     """Compute one part of a balances query, in the form of a SumPart. Sums are strings, as they may exceed 64 bits."""
     end, time = _parse_position(ledger, lineage, request.query.position)
     if request.progress:
+        # An earlier part may have come from a node that is further ahead. With account 0, only the row is checked.
         _check_reached(ledger, LedgerPosition(request.progress.row, 0))
     part = ledger.queries.partial_sum(request.query, end, (request.after, request.until))
     progress = yield from part.run(request.progress, request.work_max)

@@ -183,7 +183,7 @@ class RecordReturningCall(CallProxy):
         codes = reply.results
         if request.event_count > ROWS_MAX or request.size_bytes > SIZE_BYTES_MAX:
             self._call.answer(reply)
-        elif not request.is_transfers:
+        elif not request.is_transfers:  # Transactions count as transfers here, so this is a batch of accounts.
             _tag, accounts = _decode_accounts(request.encoded)
             ids = [
                 account.id if CreateAccountResult(code).is_ok else ""
@@ -206,6 +206,7 @@ class RecordReturningCall(CallProxy):
         Return None for any other event, whose record must be looked up.
         """
         is_created = code == 0
+        # A record that the client builds names the caller as its maker, which is right only if the ledger records that.
         if not is_created or not self._records_callers:
             return None
         currencies = []

@@ -64,6 +64,8 @@ class WebhookReceiver:
         if transfer is None or transfer["currency"] != CURRENCY:
             return None
         amount = int(transfer["amount"])
+        # The drills' holds have no timeout, so "hold.expired" never comes. After an adjustment or a partial capture, a
+        # further "hold.placed" reserves the rest.
         moved = 0 if kind in ("hold.placed", "hold.voided") else amount
         held = amount if kind == "hold.placed" else 0
         if kind in ("hold.posted", "hold.voided"):

@@ -91,6 +91,7 @@ class HttpCaller(TimedCaller):
         except (aiohttp.ClientError, TimeoutError):
             return False
         answer = classify_reply(reply.status, text)
+        # AGAIN means that there is no final answer yet, so the payment must be sent again.
         if answer not in (GatewayAnswer.MADE, GatewayAnswer.AGAIN):
             raise LocalClusterError(f"a gateway refused {transfer.id}: {reply.status} {text}")
         return answer is GatewayAnswer.MADE

@@ -205,6 +205,7 @@ def running_placement(folder: Path, round_trips: RoundTrips, bucket: str) -> Ite
     with ExitStack() as stack:
         store = _BucketStore(bucket, stack.enter_context(closing(BucketRoute()))) if bucket else _FolderStore(folder)
         links = stack.enter_context(closing(DelayedLinks(_write_config(folder, store.url, round_trips))))
+        # The cluster file exists already, so the cluster is bootstrapped only with `is_new`.
         cluster = stack.enter_context(LocalCluster(folder, is_new=True, environment=store.environment))
         placement = stack.enter_context(closing(Placement(cluster, links, store)))
         placement.settle()

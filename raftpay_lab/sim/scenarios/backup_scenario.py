@@ -61,6 +61,7 @@ BLOCKS = "log-"
 STATES = "states/"
 SNAPSHOTS = "snapshots-"
 HISTORY = "history/"
+# This folder has a cluster's leases and the record of its successor. A restore reads no ledger data from it.
 LEASES = "end-"
 TABLES: Final = "tables-"
 # The store never loses objects with these names. `SimBackup.lose` says why.
@@ -300,7 +301,7 @@ class SimBackup:
     def stop_faults(self) -> None:
         self._is_over = True
         for route in self._routes:
-            route.is_sound = True
+            route.is_sound = True  # This ends the random failures, but not an outage that a scenario has begun.
 
     def lose(self, kind: str) -> None:
         """Delete objects whose names start with `kind`: a random one, the newest, or all of them.
@@ -330,6 +331,7 @@ class SimBackup:
     def _copy_for_final_restore(self) -> None:
         """Copy the store's objects, as if all nodes were lost now. Only the first call has an effect."""
         self._copied_s = min(self._copied_s, self._schedule.now_s)
+        # `promised_max` is the highest index that any node has applied while the backup was synchronous (rule 1).
         promised = max(self.shipped_index, self._invariants.synchronous.promised_max)
         self._final_copy = self._final_copy or (dict(self.objects), None if self.has_lost else promised)
 
@@ -377,6 +379,7 @@ class SimBackup:
         with ExitStack() as opened:
             state: RebuiltLedger | str
             try:
+                # `is_whole=False` loads only what is needed to restore the latest state.
                 history = backups.history(CLUSTER, is_whole=False)
                 if history.cut_off and not accepts_gap:
                     raise Rejected(history.cut_off)
