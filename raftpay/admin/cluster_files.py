@@ -481,6 +481,7 @@ def _table_of(member: MemberInfo, in_file: dict[str, Table]) -> Table:
     """Return a member's section from the operator's file. If the file lacks it, build one from its addresses."""
     host, peer_port = split_address(member.peer)
     guessed = node_table(member.name, host, (peer_port, split_address(member.client)[1], 0))
+    # `joins` marks a node that is added to a running cluster, and so takes no part in a bootstrap.
     table = in_file.get(member.name) or guessed | {"client": member.client, "joins": True}
     return table | {"spare": member.is_spare, "zone": table.get("zone", member.zone)}
 

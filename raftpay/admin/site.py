@@ -185,6 +185,7 @@ def _add_gateway(
     make_gateway_certificate(
         config.cluster_id, tls_folder(config), gateway.name, [gateway.host, *shared_hosts, "localhost"]
     )
+    # This copies the new certificate and its key into the gateway's folder, as tls.crt and tls.key.
     refresh_gateway(tls_folder(config), folder, gateway.name)
     add_unit(
         folder.parent, "raftpay-gateway.service", {f"--listen 0.0.0.0:{GATEWAY_PORT}": f"--listen {gateway.listen}"}
@@ -196,6 +197,7 @@ def _add_relay(config: ClusterConfig, relay: SiteProcess, addresses: Sequence[st
     for source in (config.path.with_name(SECRET_NAME), tls_folder(config) / f"{_RELAY}.token"):
         write_secret(folder / source.name, source.read_text())
     # Begin at "start", so that a relay that starts late misses no event. A new ledger has none to repeat.
+    # With `internal` off, the receiver gets none of raftpay's own events, such as audit events.
     endpoint = {"url": options.webhook, "secret_file": SECRET_NAME, "after": "start", "internal": False}
     if options.allows_http:
         endpoint["allow_http"] = True

@@ -170,6 +170,7 @@ def plan_from_disks(
 ) -> RecoveryPlan:
     """Return the plan that recovers from the survey's best disk, whether or not the disks are a majority."""
     source = _find_history(survey, sizes, backup_urls, identity)
+    # `source` is "" if the disk lacks no history, and an empty URL is ignored.
     with surviving_ledger(survey, sizes, to_index=to_index, identity=identity, backup_urls=[source]) as state:
         plan = RecoveryPlan(
             found=survey,
@@ -325,6 +326,7 @@ def backup_ledger(
 ) -> AbstractContextManager[RebuiltLedger]:
     """Rebuild the whole backup of the disks' cluster, in a folder beside them. Raises Rejected if it has a gap."""
     backups = open_backups(url, identity)
+    # `is_whole=False` skips what only a restore to an earlier time needs. `cut_off` describes a gap, if any.
     history = backups.history(survey.cluster_id, survey.founding_id, is_whole=False)
     if history.cut_off:
         raise Rejected(history.cut_off)

@@ -109,10 +109,13 @@ class Takeover:
         cluster_id = self._target.cluster_id
         epoch = self._machine.epoch
         record = SuccessorRecord(backups.store, cluster_id, epoch.origin_id)
+        # A synchronous backup leaves a marker that names its *place*, a hash of the target's location. The marker must
+        # name this target, because a copy of the target may lack acknowledged entries.
         place = record.successor_place(self._target.config.target)
         if not record.promises().is_synchronous(self._machine.origin_synchronous_term, place):
             return False
         log = backups.log(cluster_id, epoch.origin_id)
+        # `with_tail` adds the blocks that a synchronous backup has uploaded in parallel, up to the first gap.
         blocks = log.with_tail(log.since(epoch.index), epoch.index)
         states = backups.newest_states(cluster_id, epoch.origin_id, count=1)
         has_later_block = any(block.last > epoch.index for block in blocks)
@@ -147,12 +150,14 @@ class Takeover:
         saved_nodes = read_origin_nodes(self._target.replica.disk) if predecessor_id == chain[0] else {}
         peer_lists = [state.peers for state in states if state.peers]
         known_index = max([self._machine.epoch.index, *(state.index for state in states)])
+        # `head` is the last log block in the backup. `known_index` only tells the search where to begin.
         head = backups.log(cluster_id, predecessor_id).head(known_index)
         head_ns = 0 if head is None else head.time_ns
         return chain, Predecessor(
             founding_id=predecessor_id,
             nodes=peer_lists[0] if peer_lists else saved_nodes,
             time=max([head_ns, *(state.taken_ns for state in states)]),
+            # A cluster that watches the target for a successor records a lease there, if only one of length 0.
             is_fenced=bool(SuccessorRecord(backups.store, cluster_id, predecessor_id).leases_s()),
         )
 
@@ -211,6 +216,7 @@ class Takeover:
         # Listings prove an absence only in folders with end markers, which earlier releases did not write.
         backups.mark_ends(cluster_id, predecessor, own_id)
         SuccessorRecord(backups.store, cluster_id, predecessor).claim(own_id)
+        # With `is_confirmed`, a listing must agree with the read that the last cluster has no successor.
         chain = successor_chain(backups.store, cluster_id, self._machine.epoch.origin_id, is_confirmed=True)
         leases_s = []
         for other in chain:

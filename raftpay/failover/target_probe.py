@@ -110,6 +110,8 @@ class TargetProbe:
 
     async def _probe(self) -> bool:
         """Run one probe, and return whether it has passed. Raises StorageError."""
+        # `fork` is set if the log in the target differs from this node's. `is_broken` means that a bug has ended that
+        # background job until the node is restarted.
         if self._shipping.fork or self._shipping.is_broken or self._fence.is_broken:
             return False
         if not self._target.config.lease_s and not self._machine.synchronous_term:
@@ -131,9 +133,12 @@ class TargetProbe:
         target = self._target
         record = target.succession()
         if synchronous_term := self._machine.synchronous_term:
+            # `may_release` returns whether the target shows no successor. It raises StorageError if this is not the
+            # target in which the backup became synchronous.
             is_live = record.may_release(record.promises(), synchronous_term, target.config.target)
         else:
-            # `watch` returns the successor's bootstrap id, or 0 if there is none.
+            # `watch` returns the successor's bootstrap id, or 0 if there is none. It first records the lease's length
+            # in the target, if that lacks it.
             is_live = not record.watch(target.config.lease_s or NO_LEASE_S)
         if is_live:
             name = part_name(target.environment.clock_ns(), f"{self._raft.bootstrap_id:x}")

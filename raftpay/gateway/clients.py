@@ -72,6 +72,7 @@ class AdmittedLineage:
         """Take over the lineage in a node's status, if the operator has admitted writes to it (`raftpay admit`)."""
         epoch = status.epoch
         # The epoch number grows with each restore. A lower one comes from a replaced cluster, so it is ignored.
+        # A lineage of 0 means that no recovery has lost payments, so there is nothing to admit.
         if epoch.is_open and epoch.lineage and epoch.is_admitted and epoch.number >= self._epoch_number:
             self.lineage = epoch.lineage
             self._epoch_number = epoch.number
@@ -200,6 +201,7 @@ class ClientPool:
         else:
             client = TokenClient(self._addresses, self._sockets, token, **options)
         client.known.clusters = self._clusters
+        # The gateway checks these roles before a write, and a new client has not heard them from a node yet.
         client.known.roles = self._roles.get(token, frozenset())
         return client
 

@@ -187,6 +187,7 @@ class SignalWindow:
                 _ratio(self.links[ends].round_trip_s, self.expected_s(ends), _ROUND_TRIP_FLOOR_S) for ends in chosen
             )
             signals["loss"] = min(link.loss for link in links)
+            # The floor is the `loss` of a link that has lost packets in just one second of the window.
             signals["loss_ratio"] = _ratio(signals["loss"], other_loss or 0.0, 1 / WINDOW_S)
         return signals
 
@@ -293,6 +294,7 @@ def _try_second(
     return _LinkSecond(
         round_trip_s=max(0.0, peer.round_trip_min_s - max(0.0, delay_s - 2 * _TIMER_SLACK_S)),
         usual_s=peer.round_trip_usual_s,
+        # Without a sample of `far`, a delay inside that node cannot be told from a lost packet.
         has_lost_packet=bool(there) and are_running and unexplained_s > _SPIKE_S,
     )
 

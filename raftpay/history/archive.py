@@ -139,6 +139,7 @@ class Archive:
             # A killed process may have renamed files without syncing the folder. Sync it before relying on them.
             disk.fsync_folder(folder)
         run_steps(archive._start(is_thorough=is_thorough))
+        # Free the store's DuckDB connection, which keeps much memory after reading a segment. It reopens on demand.
         archive.store.rest()
         return archive
 
@@ -198,6 +199,7 @@ class Archive:
         # Stop the background threads that index fetched segments, since they may be writing the same files.
         self._deriver.stop()
         segment = segment_of(rows)
+        # Before a large segment is encoded, this returns freed memory to the operating system.
         make_room_for(segment)
         yield
         if segment.number < self.segments:
@@ -330,8 +332,10 @@ class Archive:
         """Add a segment whose Parquet files are on disk, building its lookup and index files unless they exist."""
         header = self._chain_reader.header(lookup_name(manifest))
         if header is not None and header.manifest == manifest and self._have_recorded_sizes(header.files):
+            # `take` adopts an index file that a background thread has written, and returns False if none fits.
             if not self.index.covers(manifest.number) and not (yield from self.index.take(manifest)):
                 yield from self.index.add(self._chain_reader.segment(manifest), manifest)
+            # No summary is written here. `expect` leaves that to the summaries' background work.
             self.summaries.expect(manifest.number)
             self.sealed.append(header)
             return

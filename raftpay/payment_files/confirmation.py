@@ -44,6 +44,8 @@ def check_confirmed(
     says that the file has malformed lines, which are not sent.
     """
     unpaid_count = difference.unpaid if earlier else overlap.left
+    # `gone` counts the earlier payments that no longer have a line. `altered` counts the unpaid lines that resemble a
+    # payment of another file, and so may be that payment after an edit.
     is_altered = bool(unpaid_count and (difference.gone or overlap.altered))
     # The code for --rest includes the start of the file's digest, so it cannot confirm another version of the file.
     code = f"{unpaid_count}-{version.content[:4]}"

@@ -58,6 +58,8 @@ class Takeovers:
         text = f"{taker.history} {taker.number} {is_copy:d}"
         key = digest(text)[:12]
         notes = [(f"file:{key}:successor", text), (f"file:{run.prefix}:by:{key}", _TAKEOVER)]
+        # The time of the first record becomes `run.replaced_at`. Of the two notes, the first names the taker. A search
+        # finds the second, whose id has the run and the key of the first.
         await self._register.record([(run.replaced_record_id, ""), *notes])
 
     async def unsettled_runs(self, sketch: Sketch) -> list[FileRun]:
@@ -133,6 +135,7 @@ class Takeovers:
         histories = {
             history for (history, _), start in zip(sketched, starts, strict=True) if shared.intersection(start.keys)
         }
+        # A history may hold several *families*. Each has the runs of all versions of the same payments.
         latest = {run.family: run for history in sorted(histories) for run in await self._register.runs_of(history)}
         return list(latest.values())
 

@@ -153,6 +153,7 @@ class FrameDecoder:
     def _check_header(self, flags: int, length: int) -> list[bytes]:
         """Validate a frame's header, and return the earlier parts of its payload. Raises FrameError if invalid."""
         priority = flags & _PRIORITY_MASK
+        # `encode_frames` never makes an empty part. Such parts could pile up without ever reaching the size limit.
         is_empty_part = length == 0 and flags & _MORE_FOLLOWS
         if flags > _MORE_FOLLOWS | _PRIORITY_MASK or priority >= len(self._begun) or is_empty_part:
             raise FrameError(

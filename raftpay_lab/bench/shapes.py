@@ -182,6 +182,7 @@ POSTED: Final = PaymentCase(_hold_builder(HOLD_TIMEOUT_S), then=lambda holds: _f
 VOIDED: Final = PaymentCase(_hold_builder(HOLD_TIMEOUT_S), then=lambda holds: _finish_holds(holds, _F.VOID_PENDING))
 EXPIRED: Final = PaymentCase(_hold_builder(EXPIRY_S))
 LEFT_OPEN: Final = PaymentCase(_hold_builder(7 * 86_400))
+# The account EMPTY has no funds, so the ledger refuses every debit of it.
 DECLINED: Final = PaymentCase(_hold_builder(HOLD_TIMEOUT_S, EMPTY), (_R.EXCEEDS_CREDITS,))
 SALE: Final = PaymentCase(_sale_builder(PLATFORM), (_R.CREATED,) * 3)
 # The last transfer of a failed sale is refused, so the two linked transfers before it are rolled back.

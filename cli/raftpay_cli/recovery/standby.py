@@ -216,6 +216,7 @@ def _set_arming(settings: CliSettings, silence_s: float | None, *, admits: bool)
     _require_following(_wait_for_leader(settings))  # This raises unless the cluster is a standby.
     with open_client(settings) as client:
         client.arm_standby(silence_s, admits=admits)
+    # After `mark_done`, a later failure no longer changes the exit code, so that no script repeats the change.
     settings.mark_done(f"This standby is {'armed' if silence_s else 'disarmed'}.")
     following = _require_following(_wait_for_leader(settings))
     emit(

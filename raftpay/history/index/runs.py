@@ -188,6 +188,7 @@ class IndexRun:
             file = self._open_file(self.name)
             if file is None:
                 raise PageDamagedError(self.name, 0)
+            # With `start`, all pages count as corrupt if the file has another header than the one that is expected.
             self._opened = _OpenedRun(file, PagedFile(file, self._read_cache, start=self.head.encode()))
             if self._opened.paged.descriptor is not None:
                 self.compiled = native.paging.Run(self._opened.paged, self._shape, self.layout.levels)
@@ -241,6 +242,7 @@ class IndexRun:
         """
         pages = self._open().paged
         base = self.head.base
+        # A file has a `descriptor` only if compiled code is available and can read it.
         if pages.descriptor is not None:
             shape = self._shape if is_sifted else None
             may_wait = self._read_cache.may_wait
@@ -427,7 +429,7 @@ def check_space(disk: Disk, head: RunHeader) -> None:
 def publish_run(disk: Disk, name: str, head: RunHeader, parts: Iterable[IndexEntries]) -> Steps:
     """Write an index file under a temporary name, verify it, and only then rename it to `name`.
 
-    Raises the errors of `write_file`, and CorruptionError.
+    Raises StorageError, which is a CorruptionError if the file does not verify.
     """
     temporary = temporary_name(name)
     if disk.exists(temporary):
@@ -497,6 +499,7 @@ class _LevelWriter:
         self._write(self._page, pages)
         self._page += len(pages)
         self.left -= count
+        # `_joined` copies the few entries that are left, whereas a slice would keep all of `held` in memory.
         self._held = _joined((held[count:],))
         return held[:count:PAGE_ENTRIES]
 

@@ -142,6 +142,7 @@ class TransactionCreator:
         return CreateTransferResult.CONDITION_NOT_MET if is_too_low or is_too_high else CREATED
 
     def _add_note(self, event: Transaction, first_leg: LedgerRow, metadata: str) -> None:
+        # Every row names an account, so the note gets the first leg's debit account. Its balances do not change.
         details = NoteDetails(conditions=tuple(event.conditions), reverses=event.reverses)
         self._tables.add_note(
             NoteKind.TRANSACTION,
@@ -218,6 +219,7 @@ class TransactionCreator:
         """Return the legs and successors of a transaction to reverse, or [] if it is unknown or hidden."""
         transfers = self._transfers
         note = transfers.find(transaction_id)
+        # Transfers and transactions share their ids, so the row may be a transfer's.
         if note is None or note.flags != NOTE:
             return []
         rows = transfers.legs_of(note)

@@ -214,6 +214,7 @@ class LedgerSnapshot:
         for first, last in spans(len(statuses)):
             yield StatusesPart(pack_numbers(statuses[first:last]))
         yield from map(FirstLimitsPart, in_parts(view.first_limits.items(start, len(view))))
+        # Since command version 4, a snapshot has no refunded amounts, because the loader recomputes them.
         yield from map(ReversedPart, in_parts(entries_of(self._reversed_amounts)))
         yield from map(AccessPart, in_parts(self._access))
         yield from map(SettingsPart, in_parts(self._settings.items()))
@@ -226,6 +227,7 @@ class LedgerSnapshot:
         accounts = self._layout.accounts
         holds = [file.message for file in self._layout.holds]
         size = self._columns.details.group_accounts
+        # `_measured` has the size of the metadata of the newest segment's accounts, and up to which account it counts.
         yield FilesPart(size, [*accounts.groups], {**accounts.changes}, holds, self._measured)
         yield from map(self._account_writer().replayed, range(len(accounts.groups)))
 

@@ -126,6 +126,7 @@ class AccountHistories:
                 continue
             self._accounts.save(debit)
             self._accounts.save(credit)
+            # A row with none of the flags in KINDS is an ordinary payment, which only adds to the posted balances.
             if flags & KINDS:
                 pending, posted = balance_change(flags, amount, reserved)
                 debits_pending[debit] += pending
@@ -173,6 +174,7 @@ class AccountHistories:
         if transfers.is_out_of_order:
             for block, offset in transfers.places(rows[later] for later in range(position, len(rows))):
                 timestamp = min(timestamp, block.timestamps[offset])
+                # Only an expiry can have a later time than a row after it, so the search ends at any other row.
                 if block.flags[offset] != EXPIRY:
                     break
         return timestamp

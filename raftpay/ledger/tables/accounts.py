@@ -200,6 +200,7 @@ class Accounts:
             credits_posted.append(self.credits_posted[row])
             limits.append(self.limits[row])
             guards.append(self.guards[row])
+            # The old stamp lets a view tell which accounts have changed since an earlier view.
             stamps.append(self.stamps[row])
             self.saved.accounts.append(row)
             self.stamps[row] = self.view_number
@@ -212,6 +213,7 @@ class Accounts:
             self.saved = following
         self.view_number += 1
         sparse = self.first_limits.copy(), self.changed_metadata.copy()
+        # The loader of a snapshot passes `count`, to view only the accounts that existed at a segment's boundary.
         return AccountsView(self.view_number, len(self) if count is None else count, columns, self.saved, sparse)
 
     # Many accounts at once.

@@ -119,6 +119,7 @@ class TableChecks:
         longest = max(self._survey.widths, default=0)
         if len(cells) < min(len(columns.names), longest):
             return True
+        # `columns.line` is the line number of the header, or 0 if the table has none.
         return len(cells) <= max(columns.places.values()) and columns.line > 0
 
     def check_units(self) -> None:

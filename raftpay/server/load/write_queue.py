@@ -108,7 +108,7 @@ class WriteQueue:
         # For each caller, how many of its connections have requests in the queue.
         self._connection_counts: dict[str, int] = {}
         self.held: set[QueuedWrite] = set()
-        # The virtual time of fair queueing: the highest `turn` of any request that has left the queue.
+        # The virtual time of fair queueing: the highest `turn` of any request that `_take` has removed.
         self._turn = 0
         self.size_bytes = self.event_count = 0
 
@@ -145,6 +145,7 @@ class WriteQueue:
             usage = self._usage[connection] = _ConnectionUsage(write.call.caller.name)
             self._connection_counts[usage.name] = self._connection_counts.get(usage.name, 0) + 1
         # The more connections a caller has in the queue, the more each request costs, so that they share one part.
+        # `heavy_kib` estimates what a request with unusually much metadata stores, and is 0 for other requests.
         cost = max(request.size_bytes, request.heavy_kib * KIB) * self._connection_counts[usage.name]
         usage.turn = write.turn = max(usage.turn, self._turn) + cost
         usage.count += 1
@@ -370,4 +371,6 @@ class WriteThrottle:
 def _metadata_bytes_max(write: QueuedWrite) -> int:
     """Return the most metadata that the write could store, if each row that it may create had the maximum."""
     request = write.request
+    # A *plain* request certainly stores no metadata. `successors` is the most extra rows that a request can create, one
+    # for the rest of each hold that it adjusts or partly posts.
     return 0 if request.is_plain else (request.event_count + request.successors) * METADATA_BYTES_MAX

@@ -81,6 +81,7 @@ class AdminOperations:
         self._changes: set[asyncio.Task[None]] = set()
         # The name that each recent change of access is about, with its call. See `_is_access_changing`.
         self._access_changes: list[tuple[str, Call]] = []
+        # On the leader, Raft calls this for each handover request that a follower has forwarded.
         self._raft.lead_requests.hand_over = self._hand_over_for
 
     def _is_audited(self, call: Call) -> bool:
@@ -301,6 +302,7 @@ class AdminOperations:
         if caller and self._takes_audit_events():
             last_index = self._raft.last_index
             self._group_commit.record(AuditEvent(caller, f"hand_over {successor}"))
+            # `record` reports no failure, so only a longer log shows that it has appended the event.
             if self._raft.last_index == last_index:
                 raise NotLeaderError(None)  # The caller then tries the leader itself, which says what is wrong.
         return await self._raft.hand_over_to(successor)

@@ -130,6 +130,7 @@ class RelayTable:
         now = self.now()
         # The sum of a position's row and account numbers counts the events up to it, as `order_of` does for a cursor.
         lag_events = max(0, sum(changes.extent) - max(order_of(progress.cursor), sum(changes.start)))
+        # `sending_s` is how long the relay expects to be allowed to send, counted from its report.
         may_send = record.is_held and record.sending_s * 1e9 > max(0, now - record.time)
         if progress.waiting_since:
             since = progress.waiting_since
@@ -141,6 +142,7 @@ class RelayTable:
             id=_id(key),
             name=record.name,
             owner=record.owner,
+            # A relay names itself as HOST/ID.
             host=record.holder.partition("/")[0],
             state=_state_of(record, may_send=may_send),
             cursor=progress.cursor,
@@ -278,7 +280,7 @@ class RelayOperations:
             has_pending_replay = orders.replay_time > record.progress.replayed
             since = min(request.time, orders.replay_from) if has_pending_replay else request.time
             what = f"{what} {timestamp_of(request.time)}"
-            # A replay also cancels the skips.
+            # The fields are `time`, `skips`, `replay_time` and `replay_from`. So a replay also cancels the skips.
             orders = RelayOrders(orders.time, (), orders.time, since)
         elif request.action == "forget" and record.is_held:
             raise ProtocolError(
@@ -292,6 +294,7 @@ class RelayOperations:
         shown = [endpoint.id for endpoint in self._table.endpoints()]
         matches = []
         for key, record in self._table.records().items():
+            # An endpoint such as `webhook.main` may also be called `main`.
             has_name = name in (record.name, record.name.partition(".")[2])
             if name == _id(key) or (has_name and _id(key) in shown):
                 matches.append((key, record))

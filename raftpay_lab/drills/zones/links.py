@@ -80,6 +80,7 @@ class _Proxy:
 
     async def serve(self, ports: Sequence[ProxiedPort]) -> None:
         for port in ports:
+            # `key` only chooses the words of the error for a port that is in use.
             await listen(partial(_CallerEnd, self, port), port.address, key="client")
         while line := await asyncio.to_thread(sys.stdin.buffer.readline):
             self.is_delayed = msgspec.json.decode(line, type=bool)
@@ -171,4 +172,5 @@ def _sender_of(first_bytes: bytes) -> str:
 
 
 if __name__ == "__main__":
+    # `is_paced` selects the event loop that uses select().
     run_load(_Proxy().serve(msgspec.json.decode(sys.argv[1], type=list[ProxiedPort])), is_paced=True)

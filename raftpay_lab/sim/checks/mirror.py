@@ -80,6 +80,7 @@ class LedgerMirror:
         # These are the amounts by which the pending and the posted balances change.
         pending = 0
         posted = transfer.amount
+        # An expiry has no transfer of its own. Its event carries the hold, whose id is known already.
         if change.kind != "hold.expired":
             self._note_id(transfer.id, change)
             self._linked.append(transfer)
@@ -89,6 +90,7 @@ class LedgerMirror:
             posted = 0
             self._set_status_if_closing(transfer, "closed")
         elif change.kind.startswith("hold."):
+            # A post or a void names its hold in `target_id`. In an expiry, `transfer` is the hold itself.
             hold = self._holds.pop(transfer.target_id or transfer.id)
             pending = -hold.amount
             if change.kind != "hold.posted":

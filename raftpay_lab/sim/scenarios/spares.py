@@ -47,6 +47,7 @@ def outages(seed: int, layout: SpareLayout, kinds: tuple[str, ...], *, first_s: 
     for number in range(_FIRST_NUMBER, _FIRST_NUMBER + 3):
         at_s += rng.uniform(0.3, 1.5)
         lasts_s = layout.replace_after_s + rng.choice([rng.uniform(-0.3, 0.3), rng.uniform(0.5, 3.0), 3.0])
+        # The victim may be "any" node, leader or follower. The random bits seed the choices that the fault makes.
         faults.append(Fault(number, at_s, rng.choice(usable), "any", lasts_s, rng.getrandbits(48)))
         at_s += lasts_s
     return faults

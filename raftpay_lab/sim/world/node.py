@@ -229,6 +229,7 @@ class SimNode:
         stored.snapshots.counts = invariants.counts
         for part in (stored.journal, stored.hard_state, stored.snapshots, stored.archive):
             part.on_activity = self.begins
+        # `is_read` is False if a write was misdirected during this start. The disk may then differ from what was read.
         invariants.starting(process, is_damaged=self.is_damaged, is_read=self.stray_write_start < self.starts)
         process.journal.is_damaged = lambda: self.is_damaged
         self.has_stray_write = False
@@ -298,6 +299,7 @@ class SimNode:
         step_aside_checker = StepAsideChecker(self.name, world.invariants.trace, world.invariants.counts)
 
         def received(peer: str, message: Message) -> None:
+            # The engine ignores a peer whose log has forked from its own, so the checker must not count its messages.
             if peer not in process.raft._engine.forks.peers:
                 timing_checker.received(process.raft, message)
             if isinstance(message, HeartbeatReply) and message.term == process.raft.term:
@@ -328,6 +330,7 @@ class SimNode:
         process.replica = WatchedReplica(stored, options, self._running_parts(process, parts))
         process.raft = raft = process.replica.raft
         raft.watch_asides(step_aside_checker.stepping_aside)
+        # A follower *deserts* a leader that hardly commits: it supports an election although it hears that leader.
         raft.watch_desertions(self._deserting)
         raft.on_propose = partial(self._proposing, process)
         raft.on_activity = self.begins
@@ -419,6 +422,7 @@ class SimNode:
             self.world.invariants.ending(process)
             process.journal.invariants = None
         self.world.network.detach(self.name, is_power_lost=is_power_lost)
+        # Cancel any crash that `crash_soon` has armed, so that it does not strike the next process.
         self.disk.interrupt(0, None)
         # After a misdirected write, keep the unsynced data. If that were lost too, recovery could not tell the damage
         # from an ordinary torn write at the end of the log.
