@@ -46,6 +46,7 @@ def put_aside(
     if leader_within_s is not None:
         _check_not_forked(path, config.cluster_id, name)
         _wait_for_other_copy(config, name, leader_within_s, through)
+    # `contents` leaves out the lock file, leftovers, and the data that an earlier rebuild has put aside.
     if not path.is_dir() or not contents(path):
         return None
     lock = take_lock(path)

@@ -83,6 +83,7 @@ class ExportSource:
         self.is_copy = epoch.is_copy
         # Whether this ledger has really taken over from the one it was restored from. A copy has not, and neither has a
         # restored ledger that was never opened for payments, since it may still be abandoned.
+        # A restore names its lineage after the new cluster. A standby keeps its primary's, and so counts too.
         has_taken_over = epoch.is_open or epoch.successor != 0 or epoch.lineage != own_id
         is_successor = has_taken_over and not epoch.is_copy
         # The branches of the history whose exports this source may continue: its own, and any it took over from.
@@ -302,6 +303,7 @@ def export(
         run.exported.missing_tables = _tables_without_files(store)
     # A source that lags behind the export adds nothing.
     if step is None or run.try_continue_from(step):
+        # Rules 2 and 3 need a store in which only one writer can create an object. Raises ConfigError otherwise.
         check_put_new(store)
         for name in abandoned_parts(store, time.time_ns()):
             store.remove(name)
@@ -425,6 +427,7 @@ class _Run:
             accounts = range(*step.accounts)
             names = source.account_ids, source.currencies
             for file in day_files(segment, *names, rows=rows, accounts=accounts, layout=self._layout):
+                # After a repeated request, the store cannot tell who created the file. `if_unsure` counts it as ours.
                 if store.put_new(f"{file.table}/day={file.day}/{step.number:012d}.parquet", file.data, if_unsure=True):
                     exported.files += 1
                     exported.rows[file.table] += file.rows

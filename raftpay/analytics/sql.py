@@ -203,6 +203,7 @@ def _answer(connection: "DuckDBPyConnection", query: str, files: Sequence[str]) 
             _unique_names([column[0] for column in cursor.description]), _rows(cursor, duckdb_error, files)
         )
     # DuckDB 1.4 needs the package pytz to return times with a zone. So fetch them without one, and add UTC in Python.
+    # In DuckDB's SQL, #1 stands for the first column, whatever its name.
     columns = (f"#{place}::TIMESTAMP" if is_zoned else f"#{place}" for place, is_zoned in enumerate(zoned, 1))
     cursor = connection.execute(relation.project(", ".join(columns)).sql_query())
     rows = (_with_zones(row, zoned) for row in _rows(cursor, duckdb_error, files))

@@ -115,6 +115,9 @@ def _first_refusal(client: Client, events: list[Any]) -> tuple[int, Outcome[Resu
 
     Every event is flagged LINKED. The ledger tries such an unterminated chain up to its first refusal, and always rolls
     it back. A refusal still spends its id.
+
+    The ledger refuses the last event of such a chain without trying it. That event needs no dry run, because no later
+    one is sent together with it.
     """
     open_chain = [replace(event, flags=event.flags | LINKED) for event in events]
     *tried, _ = _create(client, open_chain)

@@ -32,6 +32,7 @@ from raftpay.storage.hard_state import draw_incarnation
 # The five fields of a `RestoreTicket`, in their order.
 _TICKET: Final = re.compile("([0-9a-f]{1,16})-([0-9]{1,20})-([0-9])-([0-9a-f]{1,16})-([0-9a-f]{1,16})")
 _NONCE_BITS: Final = 48
+# This many bytes of a hash make the first node's directory id, which must be below 2**63.
 _INCARNATION_BYTES: Final = 7
 
 

@@ -138,6 +138,7 @@ def _split_by_side(logs: dict[Path, RaftLog]) -> list[dict[Path, RaftLog]]:
 
 
 def _have_forked(log: RaftLog, other: RaftLog) -> bool:
+    # A timed outline includes the time of the last committed command. It can show a fork without a shared index.
     if try_find_fork(log.timed_outline(), other.timed_outline()) is not None:
         return True
     if shared_indexes(log.outline(), other.outline()):
@@ -269,6 +270,7 @@ def surviving_ledger(
         complete_until = _last_transfer_time(replica.ledger)
         # Note where the committed events end. The lost majority may have committed different entries after this point,
         # and readers of the change feed may have seen those.
+        # `end` is None before the first command of version 4, because the order of the events is not final until then.
         committed_end = replica.ledger.changes.end or replica.ledger.changes.start
         for entry in entries_between(replica.journal, max(snapshot_index, survey.committed_index) + 1, last_index):
             apply_entry(entry, replica.machine)

@@ -40,6 +40,7 @@ def election_advice(moment: ClusterMoment, *, has_majority: bool) -> str:
 
 def _may_never_have_run(moment: ClusterMoment) -> bool:
     """Return whether nothing shows that the cluster has ever run: no node gives a status, and none gave samples."""
+    # `is_present` is false when a past moment is examined. Statuses are hidden then, so their lack shows nothing.
     return moment.is_present and not moment.statuses and not any(node.samples for node in moment.nodes)
 
 

@@ -139,7 +139,7 @@ def _accounts(version: int) -> TableSchema:
 def _failed(version: int) -> TableSchema:
     """Return the schema of the `failed` table, which stores the ids of transfers that the ledger refused.
 
-    It has only the refusals that depended on the ledger's state at that moment, such as insufficient funds. Its later
+    It has only the refusals that spend their id (ledger/spent_ids.py), such as for insufficient funds. Its later
     columns are the fields of a `Refusal` (ledger/results.py).
     """
     if version < CALLERS_VERSION:

@@ -37,7 +37,9 @@ INT64: Final = "q"
 FIRST_VERSION: Final = 1
 
 _Cells = TypeVar("_Cells", list[str], "array[int]")
-# A reversal stores this in `expires_at` to say that it refunds less than was left to refund.
+# A reversal stores this in `expires_at` to say that it refunds less than was left to refund. A request to refund
+# the whole rest then does not count as a retry of it. The sum of the payment's refunds usually shows the same, so the
+# mark is set only after one of those refunds was reversed (`_needs_partial_mark` in rules/transfers.py).
 PARTIAL_REFUND_MARK: Final = 1
 
 

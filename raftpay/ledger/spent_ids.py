@@ -23,6 +23,7 @@ _DUPLICATION: Final = "AM05"
 
 def _is_taken(result: Result) -> bool:
     """Return whether the result says that a stored payment has the id. That may be the one the caller means."""
+    # The class DEFINITE means that the request will never succeed as it was sent.
     return result.iso_reason == _DUPLICATION and result.result_class is DEFINITE
 
 
@@ -40,6 +41,7 @@ def spends_id(result: Result, *, flags: int = 0, is_transaction: bool = False) -
         # A delayed copy of a capture could succeed once the hold is raised. With KEEP_REST the hold stays open, so that
         # copy could be paid in addition to the capture that the caller sent in its place.
         return bool(flags & KEEP_REST)
+    # The class STATE means that the refusal depended on the ledger's state at that moment, which may change.
     return result.result_class is STATE
 
 

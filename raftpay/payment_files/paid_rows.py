@@ -36,9 +36,11 @@ async def mark_paid_rows(
     if not (candidate_lines and may_have_paid):
         return
     options = source.options
+    # Generated ids contain line numbers, which start at 2. So `shift` is 1 for a table without a header.
     form = form_of(options, choice.run.prefix, number=lambda line: line + source.shift)
     rows, unique_contents = _read_as_payments(source, form, candidate_lines)
     with closing(EarlierPayments(options.exponents, has_ids=source.has_ids)) as earlier:
+        # With `is_final=False`, the ids that earlier versions have left unpaid are only probed, and are not used up.
         await earlier.read(client, register, choice.earlier, deadline_s=options.patience_s, is_final=False)
         earlier_ids = {
             line: earlier.take(line, row) for line, row in rows.items() if content_of(row) in unique_contents

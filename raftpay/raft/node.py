@@ -513,6 +513,7 @@ class RaftNode:
     async def remove_member(self, name: str) -> None:
         """Remove a node, and wait for the commit. Raises like `add_member`. A leader to be removed hands over first."""
         if name == self.options.name and self._engine.is_ready:
+            # Nothing is removed here. The error tells the caller to send its request again, to whoever leads then.
             await self.transfer_leadership(self.options.election_timeout_max_s * _HANDOVER_TIMEOUTS)
             raise NotLeaderError(self.leader)
         await self._change_members(lambda done: self._engine.changes.remove(name, done))
@@ -587,6 +588,7 @@ class RaftNode:
         snapshots = self.snapshots
         if snapshots is None or not self.members:
             return
+        # While the members' digests differ and this node may be the wrong one, its ledger must not be saved.
         if snapshots.is_recent or self._engine.cross_checks.divergence.may_have_diverged:
             return
         with contextlib.suppress(TimeoutError, LeadershipLostError):
@@ -613,6 +615,7 @@ class RaftNode:
         elif isinstance(message, (LeadRequest, LeadReply)):
             self.lead_requests.receive(peer, message)
         else:
+            # A keep-alive is a reply that a follower sends unasked, so it has no time of this leader to echo.
             if isinstance(message, HeartbeatReply) and not message.is_keep_alive and self._leads_in(message.term):
                 # The reply echoes this leader's clock, so it gives a round trip for the health statistics too.
                 self.health.round_trips[peer].add(self._now() - message.sent_us / 1e6)

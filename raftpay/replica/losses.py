@@ -54,6 +54,8 @@ def losses_of(epoch: Epoch, settings: Mapping[str, bytes]) -> list[LossInfo]:
             continue
         if ancestor.lineage != lineage:
             state: LossState = "open" if ancestor.tracks_loss else "untracked"
+            # `index` and `time` say how far the ledger was restored. `bypassed_id` names a cluster that had taken over
+            # before, and that `raftpay open --replace` abandoned for this one, or is 0.
             loss = LossInfo(lost_id, ancestor.index, ancestor.time, lineage, state, bypassed_id=ancestor.bypassed_id)
             if stored := settings.get(f"{_CLOSED_PREFIX}{lost_id:x}"):
                 closing = msgpack.decode(stored, type=_Closing)

@@ -146,6 +146,7 @@ class SalvagedJournal:
         self.vote_progress = slot.vote_progress
         self.committed_index = slot.committed_index
         self.last_synced = EntryId(log_index=slot.synced_index, term=slot.synced_term)
+        # These mark an interrupted truncation or reset. `Journal.open` finishes those, so it must have failed at that.
         if slot.truncate_segment or self._disk.exists(RESET_NAME):
             raise CorruptionError("a truncation could not be completed")
         numbers = [number for name in self._disk.list("journal") if (number := segment_number(name))]
@@ -390,6 +391,7 @@ class SalvagedJournal:
             return _Span(number=number, start=SEGMENT_HEADER_BYTES, stop=SEGMENT_HEADER_BYTES + size)
         if (before := self._span_of(index)) is None:
             return None
+        # A segment's file is preallocated, so its length is its capacity.
         is_segment_full = before.number in self._segments and before.stop + size > len(self._segments[before.number])
         if is_segment_full:
             return _Span(number=before.number + 1, start=SEGMENT_HEADER_BYTES, stop=SEGMENT_HEADER_BYTES + size)

@@ -81,6 +81,7 @@ def check_history(calls: Sequence[PaymentCall | ReadCall], records: Sequence[Tra
     tally = Counter(map(_kind_of, calls))
     counts = {kind: tally[kind] for kind in CALL_KINDS}
     try:
+        # The empty dict stands for the digests of restored snapshots, which only the simulator can see.
         _build_history(calls, records).audit(_log_of(calls, records), {})
     except ViolationError as error:
         return HistoryVerdict(DrillFinding(LINEARIZABLE, is_good=False, found=str(error)), counts)
@@ -125,6 +126,7 @@ def _end_payment(history: RequestHistory, attempt: Attempt, call: PaymentCall) -
     """Tell the checker how a payment ended: with a result from the ledger, as failed, or with an unknown outcome."""
     answer = call.answer
     if answer.result is None:
+        # To the checker, `refused` means any end without a result. It does not mean a refusal by the ledger.
         history.refused(attempt, is_unknown=answer.told is Told.UNKNOWN)
         return
     if answer.result is CreateTransferResult.EXISTS:

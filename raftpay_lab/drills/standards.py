@@ -18,6 +18,7 @@ _HOUR_S: Final = 3600.0
 # The longest recovery time (RTO) that the standard GB/T 20988 allows at level 5, in both of its editions.
 _LEVEL_5_S: Final = 2 * _HOUR_S
 # Only these drills are rated against a standard's levels, because only they lose a whole zone without warning.
+# The names are those of the commands: `drill site` loses one zone, and `drill zones` loses each of three in turn.
 _DISASTERS: Final = ("site", "zones", "promote", "restore")
 # These drills move the payments to another cluster.
 _SWITCHING: Final = ("switch", "promote")

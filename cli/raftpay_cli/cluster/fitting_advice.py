@@ -29,6 +29,7 @@ def with_fitting_advice(settings: CliSettings, findings: list[Finding]) -> list[
     if settings.given_addresses or not findings:
         return findings
     path = settings.config_path()
+    # `raftpay up` writes its gateway's URL into a file beside the cluster file, which shows that it has run there.
     is_made_by_up = path.name == CONFIG_NAME and (path.parent / GATEWAY_URL_NAME).exists()
     if not is_made_by_up:
         return _without_local_advice(findings)

@@ -109,7 +109,8 @@ class ParquetStore:
                 return codec.columns_of(data, footer, table, range(rows.first, end))
             except codec.DECODE_ERRORS as error:
                 raise CorruptionError(f"{name}: not readable as part of a segment: {error!r}", files=[name]) from error
-        # codec.py cannot decode this file, so DuckDB reads it.
+        # `own_footer` gives None if codec.py did not write the file, if the footer is damaged, or if there is no
+        # compiled module. DuckDB reads the file then.
         texts: dict[str, list[str]] = {text: new_texts() for text in table.texts}
         with self._reading(name, data) as (connection, path):
 

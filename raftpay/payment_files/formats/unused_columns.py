@@ -171,6 +171,7 @@ def _find_signs(columns: ColumnMapping, rows: Iterable[TableRow], options: PayOp
     places = _places_to_search(columns, options)
     if not places:
         return {}
+    # `due_clock` gives the time in the time zone whose dates decide whether a payment is due.
     today = due_clock(options.clock or machine_clock()).now.date()
     unused = {at: _UnusedColumn(columns, columns.names[at], today) for at in places}
     signs = defaultdict[_Sign, _Cells](_Cells)
@@ -198,6 +199,7 @@ class _UnusedColumn:
     def __init__(self, columns: ColumnMapping, name: str, today: datetime.date) -> None:
         key = column_key(name)
         self.name = name.strip()
+        # A statement column, such as "Booking date", suggests a bank statement, whose payments were made already.
         self.is_status = bool(STATUS_COLUMN.search(key)) or is_statement_column(name)
         self._today = today
         self._has_pay_days = bool(PAY_DAY_COLUMN.search(key))

@@ -82,6 +82,7 @@ class Handover:
 
     async def to_another(self, timeout_s: float) -> bool:
         """Hand over to any voter that catches up, the fittest first. Return whether it worked."""
+        # BEHIND is the worst flaw, so every voter is ranked and none is left out.
         successors = self.view.ranked(self._engine.membership.other_voters, tolerated=Flaw.BEHIND)
         return await self.to_one_of(successors, timeout_s)
 
@@ -99,6 +100,7 @@ class Handover:
         term = engine.term
         if engine.role is not LEADER:
             return False
+        # Flaws are ordered from the least to the worst. With BACKLOG or a worse one, payments would have to wait.
         able_to_serve = list(takewhile(lambda name: self.view.flaw(name) < Flaw.BACKLOG, names))
         half_time_s = self._now() + timeout_s / 2
 
@@ -151,6 +153,7 @@ class Handover:
                 self._cooldown_end_s[reason] = now_s + policy.every_s
                 self._task = asyncio.create_task(self._attempt(reason, successors, view.complaint))
                 break
+        # A complaint counts for one tick. By `applied_before`, the next tick sees whether anything was applied since.
         view.complaint = None
         view.applied_before = self._engine.applied_index
 
@@ -209,6 +212,7 @@ class Handover:
                 listener()
             return await announce(successor)
 
+        # This forgets the observations so far, so that another attempt needs new evidence of slowness.
         step_aside.begin_attempt()
         # Allow extra time, because the election timeouts have not adapted to a link that just became slow.
         timeout_s = 2 * self._engine.timeouts.election_timeout_max_s + _ROUND_TRIPS * slow_s

@@ -46,7 +46,8 @@ class SlowClientGuard:
 
     def __init__(self, limits: LimitsConfig) -> None:
         self._limits = limits
-        # For each connection with an incomplete message: (when it began, its size). The longest stalled comes first.
+        # For each connection with an incomplete message: (when it began, its size). Each read moves its connection to
+        # the end, so the one that has sent nothing for the longest time comes first.
         self._incomplete: dict[WatchedConnection, tuple[float, int]] = {}
         self._incomplete_bytes = 0
         # For each connection with unread replies: (when the client last read, the bytes left then). `_unread_bytes` is

@@ -275,6 +275,7 @@ class Sampler:
         self._usage = self._read_usage()
         while (job := self._unwritten.get()) is not None:
             sample, is_idle = job
+            # If more samples are queued, this one is old, and no longer shows that the disk is idle.
             if file.try_write(sample) and is_idle and self._unwritten.empty():
                 self._probing_s = began_s = time.monotonic()
                 file.sync()

@@ -85,6 +85,7 @@ class BackupHealthChecker:
     def _cut_off_shipper(self, lasts_s: float) -> None:
         if not self._is_over and (name := self._shipper()):
             self._cut(name)
+            # End the cut later, unless `stop_faults` has done so. `check` may have made a cut of its own by then.
             self._schedule.after(lasts_s, lambda: self._is_over or self._backup.route.cuts.pop(name, None))
 
     def _cut(self, name: str) -> None:
@@ -106,6 +107,7 @@ class BackupHealthChecker:
         """Run the scenario's backup outage, if any, and wait for the backup to be repaired. Raises ViolationError."""
         scenario = self._backup.scenario
         cuts = self._backup.route.cuts
+        # KEPT means that the first cluster still has the ledger at the end: nothing has taken over from it.
         if not self._backup.is_used or scenario.ending is not ScenarioEnding.KEPT:
             return
         if scenario.outage == EVERYONE:
@@ -146,6 +148,7 @@ class BackupHealthChecker:
 
     def _restore_problem(self, index: int) -> str:
         """Return why a plain `raftpay restore` would not reach the log entry `index`, or "" if it would."""
+        # `state` is the rebuilt ledger, or the error message of a restore that fails, as at a gap in the log.
         with self._backup.rebuilt(self._backup.objects, accepts_gap=False) as state:
             if isinstance(state, str):
                 return f"a restore fails: {state}"

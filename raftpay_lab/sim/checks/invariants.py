@@ -177,6 +177,7 @@ class RaftInvariants:
             case HeartbeatReply():
                 self._check_sent(name, message.term <= durable.term, message, durable)
             case AppendReply():
+                # Every log has entry 1 from the Raft library, so a node may acknowledge it without a sync.
                 is_synced = not message.matched or message.match_index <= max(1, process.journal.synced_index)
                 self._check_sent(name, message.term <= durable.term and is_synced, message, durable)
             case RequestVote():
@@ -239,6 +240,7 @@ class RaftInvariants:
         claims = self.claims.setdefault(name, DurabilityClaims())
         newest = process.snapshots.newest
         snapshot_index = 0 if newest is None else newest.index
+        # `is_damaged` says that a fault has damaged this disk, which may have cost the node its newest snapshot.
         if snapshot_index < claims.snapshot_index and not is_damaged:
             raise self.trace.violated(
                 "durability",
@@ -278,6 +280,7 @@ class RaftInvariants:
             for index in range(journal.first_index, journal.last_index + 1):
                 self._check_found(name, journal, index)
             journal.check_synced()
+        # No truncation may still be marked as pending, and only zeros may follow the last record of each file.
         journal.check_no_cut_is_left()
         if not is_damaged:
             journal.check_ends()
@@ -465,6 +468,7 @@ class RaftInvariants:
     def _check_copies(self, process: CheckedProcess, index: int, term: int) -> None:
         """Check that a committed entry is on the disks of a majority of the voters, and of the whole cluster."""
 
+        # `held_index` is the highest synced index. Unlike `synced_index`, it does not drop during a repair.
         def any_holds_entry(journals: list[WatchedJournal]) -> bool:
             return any(
                 journal.held_index >= index and (index < journal.first_index or journal.term_at(index) == term)

@@ -75,6 +75,7 @@ class LastingFaults:
         target = rng.choice(["well", "slow", "slow", "away"]) if scenario is not None else "well"
         return cls(
             # A node that lacks history may need the copies of the other nodes, so no minority is struck as well.
+            # DEAD is listed once more, which makes it twice as likely as each other fault.
             minority=None if withholds_history else rng.choice([None, MinorityFault.DEAD, *MinorityFault]),
             strikes_leader=rng.random() < 0.6,
             target_latency_s=rng.choice(LATENCIES_S) if target == "slow" else 0.0,

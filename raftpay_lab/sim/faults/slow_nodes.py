@@ -25,7 +25,8 @@ STALL_MORE_S: Final = 2
 LASTS_S: Final = (3.0, 9.0)
 QUOTA_PERIOD_S: Final = 0.1
 WORK_STEP_S: Final = 0.02
-# A node that applies slowly takes this long for each entry. A leader that took twice as long would count as stuck.
+# A node that applies slowly takes this long for each entry. A leader counts as stuck only if it applies
+# nothing for 2 s (raft/leadership/reasons.py).
 SLOW_ENTRY_S: Final = 1.2
 # The least time between two handovers by slow leaders. It is a little below the product's minimum, as clocks drift.
 APART_S: Final = 4.5
@@ -43,6 +44,7 @@ def throttle(schedule: SimScheduler, loop: NodeLoop, stalled_share: float) -> Ca
 
     def stall() -> None:
         if not is_cured:
+            # Skip this period if the process is paused or still blocked, so that stalls do not pile up.
             if not (loop.is_paused or loop.busy_s):
                 loop.deliver(loop.spend, stalled_s)
             schedule.after(QUOTA_PERIOD_S, stall)

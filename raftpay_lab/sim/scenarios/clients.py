@@ -133,6 +133,7 @@ class ClientProcess:
             try:
                 await job()
             except Exception as error:  # noqa: BLE001  a payer's outermost frame
+                # The error need not be raised here. The trace records it, and the simulation then ends the run.
                 self._trace.violated("no exception", f"a payer met {error!r}")
 
         self.loop.deliver(lambda: self.loop.create_task(run()))

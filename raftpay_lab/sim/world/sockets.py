@@ -106,6 +106,7 @@ class Socket(asyncio.Transport):
         """Attach an asyncio protocol to this socket. Call this on the loop of the process that owns the socket."""
         self._protocol = protocol
         if self.host.listener is not None:
+            # Only nodes listen, so only they pay for a handshake, and likewise for a read.
             self.host.loop.spend(self._net.handshake_s)
         protocol.connection_made(self)
 
@@ -176,6 +177,7 @@ class Sockets:
         """Run a callback at the far end of a connection after the network delay, in order with all data sent before."""
         if sender.peer in self.blocked or sender.host.address in self.blocked:
             return
+        # Unlike `now_s`, `moment_s` includes the time that the sender has spent in its current loop iteration.
         arrival_s = self.schedule.moment_s + self._draw_delay_s()
         if sender.peer == FAR_ADDRESS:
             arrival_s += FAR_S
