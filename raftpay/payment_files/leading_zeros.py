@@ -39,7 +39,7 @@ def is_number(payment_id: str) -> bool:
 async def check_leading_zeros(
     batches: Iterable[LineBatch], unfinished: Sequence[FileRun], client: AsyncClient, register: FileRegister, name: str
 ) -> None:
-    """Raise ConfigError if a line was already paid under an id that differs only in leading zeros or a trailing ".0".
+    """Raise ConfigError if a line was already paid under its id with other leading zeros, or without its ".0".
 
     `unfinished` has the runs (the ledger's records of paying a file) that still have unanswered lines. Their lines
     count as paid, since they may be sent at any moment. `name` is the file's path, for the message.

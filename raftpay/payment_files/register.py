@@ -718,6 +718,8 @@ class FileRegister:
 
 def is_restored(error: BaseException | None) -> bool:
     """Return whether the error says that the ledger was restored since we connected, and may have lost payments."""
+    if isinstance(error, OutcomeUnknown) and isinstance(error.rejection, BooksRestored):
+        return True
     return error is not None and (isinstance(error, BooksRestored) or is_restored(error.__cause__))
 
 

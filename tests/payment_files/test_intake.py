@@ -796,6 +796,15 @@ def test_a_transfer_that_meets_a_restored_ledger_is_not_called_refused(office: O
         assert "Keep --id" in office.said
 
 
+def test_a_transfer_whose_retry_meets_a_restored_ledger_gets_the_advice_for_a_loss(office: Office) -> None:
+    fates = iter([Fate.DROP_AFTER])
+    office.node.script = lambda _: next(fates, Fate.RESTORED)
+
+    assert office.run(["transfer", "firm", "ann", "1.00", "EUR"]) == 5
+    assert "do not pay out again" in office.said
+    assert "Run the same command again" not in office.said
+
+
 def test_number_cells_are_paid_as_text(processes, office: Office) -> None:
     head = [*HEADER.strip().split(","), "id", "metadata.order"]
     office.path.write_bytes(workbook([head, ["firm", "ann", 100.25, "EUR", 4711, 17, 5]]))
