@@ -137,6 +137,8 @@ class DashboardTester:
         action = order.action
         match action:
             case "disk" | "cpu" | "link":
+                # The node's present slowdowns are kept, so its name is needed here.
+                node = self._name_of(node)
                 field = _SLOWDOWN_FIELDS[action]
                 request = ControlRequest(
                     "slow", node, replace(cluster.sickness(node), **{field: getattr(USUAL, field)})
@@ -148,6 +150,13 @@ class DashboardTester:
             case _:
                 request = ControlRequest(action, node)
         return send(cluster.directory, request).message
+
+    def _name_of(self, node: str) -> str:
+        """Return `node`, or the leader's name if `node` is "leader"."""
+        name = self._cluster.leader() if node == "leader" else node
+        if name is None:
+            raise LocalClusterError("no node leads at the moment: name the node, or try again")
+        return name
 
     async def _start_or_stop_load(self, call: ApiCall, body: LoadOrder) -> TesterAction:
         async with self._load_lock:

@@ -213,6 +213,16 @@ def test_a_foreign_page_cannot_press_the_buttons(up):
     assert web.get("/v1/tester")["deeds"] == []
 
 
+def test_the_leader_can_be_slowed_without_its_name(up):
+    web, _ = up
+
+    assert web("POST", "/v1/tester/node", {"node": "leader", "action": "disk"}).status == 200
+
+    name, deed = web.get("/v1/tester")["deeds"][-1]["label"].split()
+    assert deed == "slowed"
+    assert web("POST", "/v1/tester/node", {"node": name, "action": "cure"}).status == 200
+
+
 def test_a_partition_and_a_lost_disk_are_seen_in_the_timeline(up, page):
     page.one("#cut-leader").click()
     page.wait_for_text("#node-list .quiet", "cannot reach")
