@@ -24,6 +24,8 @@ from raftpay.ledger import Change, ChangePage, Loss
 # Each feed caches this many bytes of the latest events, and this many pages for readers that are further behind.
 KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
 OLDER_PAGES_MAX: Final = 16
+# Readers that catch up together ask for an older page at about the same time. Later it only costs some megabytes.
+OLDER_PAGE_AGE_S_MAX: Final = 10.0
 # Each reader gets a page, possibly empty, at least this often. A revoked token is noticed within the same time.
 HEARTBEAT_S: Final = 2.0
 # A feed ends when nobody has read from it for this long.
@@ -55,9 +57,10 @@ class _Feed:
         # The cursors and the size in bytes of each cached page, oldest first, for eviction.
         self._pages: deque[tuple[list[str], int]] = deque()
         self._kept_bytes = 0
-        # The fetches of pages that are older than the cache, by cursor. `_older_kept` lists those that have finished.
+        # The fetches of pages that are older than the cache, by cursor.
         self._older: dict[str, asyncio.Task[EncodedPage]] = {}
-        self._older_kept: deque[str] = deque()
+        # The cursor of each such fetch that has finished, with the time at which it did, oldest first.
+        self._older_kept: deque[tuple[str, float]] = deque()
         # The empty page that a reader gets once it has caught up. Its cursor is "" until the first poll is answered.
         self._end_page = EncodedPage((), (), "", is_end=True)
         # This event is set, and replaced with a new one, after each poll. It is also set when the feed ends.
@@ -75,6 +78,7 @@ class _Feed:
             while self._loop.time() - self._last_read_s < _IDLE_S_MAX:
                 page = await self._fetch_page(self._end_page.cursor, wait_s=HEARTBEAT_S)
                 await self._cache_page(page)
+                self._evict_older_pages()
                 self._set_end(page)
                 self._wake()
         except CursorLost:
@@ -145,9 +149,18 @@ class _Feed:
         if task.cancelled() or task.exception() or task.result().is_end:
             del self._older[after]
         else:
-            self._older_kept.append(after)
-            if len(self._older_kept) > OLDER_PAGES_MAX:
-                del self._older[self._older_kept.popleft()]
+            self._older_kept.append((after, self._loop.time()))
+            self._evict_older_pages()
+
+    def _evict_older_pages(self) -> None:
+        """Drop the fetched pages that are too old, and the oldest of those that are too many."""
+        while self._older_kept:
+            cursor, fetched_s = self._older_kept[0]
+            is_fresh = self._loop.time() - fetched_s < OLDER_PAGE_AGE_S_MAX
+            if is_fresh and len(self._older_kept) <= OLDER_PAGES_MAX:
+                return
+            self._older_kept.popleft()
+            del self._older[cursor]
 
 
 class Feeds:

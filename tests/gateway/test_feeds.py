@@ -4,6 +4,7 @@ import asyncio
 import json
 
 from raftpay import Account, AsyncClient, Transfer
+from raftpay.client.changes import PAGE_EVENTS
 from raftpay.client.connections.connection import Connection
 from raftpay.gateway import feeds
 from raftpay.gateway.feeds import Feeds
@@ -46,3 +47,21 @@ async def test_readers_share_their_requests_and_miss_nothing_wherever_they_join(
 
     # For each round: the tail, those who join, and those who have fallen behind.
     assert 0 < asked.count("packed_changes") < 10 * rounds
+
+
+async def test_a_page_for_a_reader_that_was_behind_is_not_kept_for_long(cluster, monkeypatch):
+    count = PAGE_EVENTS + 1
+    shared = Feeds()
+    async with AsyncClient(cluster.addresses) as client:
+        await client.create_accounts([Account(f"a{n}", "EUR") for n in range(count)])
+        await read(shared, client, "start", count)
+        (feed,) = shared._feeds.values()
+        kept_at_first = len(feed._older)
+
+        monkeypatch.setattr(feeds, "OLDER_PAGE_AGE_S_MAX", 0)
+        end = await client.changes_page("end")
+        await client.create_accounts([Account("last", "EUR")])
+        await feed.wait_for_poll(end.cursor)
+        await shared.close()
+
+    assert (kept_at_first, len(feed._older)) == (1, 0)
