@@ -233,8 +233,11 @@ class Fence(ABC):
     def _is_due(self) -> bool:
         """Return whether to poll the target for a successor, which the leader of an open ledger always does.
 
-        A follower polls until it has a clear answer, so that it can lead later even if the target is down then. It also
-        polls while an entry waits for the synchronous backup: after a takeover, the closing entry waits forever.
+        A follower polls until it has a clear answer, so that it can lead later even if the target is down then.
+
+        It also polls while an entry waits for the synchronous backup. A follower normally learns of a takeover by
+        applying the entry that closes the ledger (rule 2). But a synchronous backup releases no entry once a successor
+        is recorded, not even that one, so the follower has to find the successor in the target itself.
         """
         is_unsure = self._succession in (Succession.UNKNOWN, Succession.UNREADABLE)
         needs_answer = self._raft.role == LEADER or is_unsure or self._raft.gate.is_holding

@@ -24,7 +24,8 @@ from raftpay.ledger import Change, ChangePage, Loss
 # Each feed caches this many bytes of the latest events, and this many pages for readers that are further behind.
 KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
 OLDER_PAGES_MAX: Final = 16
-# Readers that catch up together ask for an older page at about the same time. Later it only costs some megabytes.
+# Such an older page is dropped after this long. Readers that catch up together ask for it at about the same time, so
+# keeping it longer would only take up memory.
 OLDER_PAGE_AGE_S_MAX: Final = 10.0
 # Each reader gets a page, possibly empty, at least this often. A revoked token is noticed within the same time.
 HEARTBEAT_S: Final = 2.0

@@ -24,7 +24,8 @@ from raftpay import native
 from raftpay.ledger.sealed_history import AccountNumbers, BalanceColumns
 from raftpay.ledger.tables.account_columns import SparseColumn, zeros
 
-# These are indexes into the columns of a view: the four balances, the limits and the guards, and then the stamps.
+# These are indexes into the columns of a view: the four balances, the overdraft limits, the guards, and the stamps. An
+# account's *guards* are the bits that say what a transfer must check, such as FROZEN.
 _BALANCES: Final = range(4)
 _VALUES: Final = range(6)
 LIMITS: Final = 4
@@ -89,7 +90,8 @@ class AccountsView:
         self._saved = saved
         # The entries of `saved` from this index on were saved after this view was taken.
         self._start = len(saved.accounts)
-        # Copies of the two sparse columns of `Accounts`, as they were when this view was taken.
+        # `first_limits` has the original overdraft limit of each account whose limit had been changed when this view
+        # was taken. `changed_metadata` has the metadata at that moment of each account whose metadata had been changed.
         self.first_limits, self.changed_metadata = sparse
 
     def __len__(self) -> int:

@@ -304,6 +304,8 @@ class RowLooks:
                 return Names.SAME_ACCOUNT if is_same else Names.NEW_ACCOUNT
         if own_names:
             return Names.ID
+        # The row names nobody, and is payable only through --set. That stands out (SET_PAYEE) if the table has a column
+        # for payees, and every ordinary row so far has filled it in.
         return Names.SET_PAYEE if _PAYEE in self._name_places and not self._has_set_payee else Names.UNNEEDED
 
     def _missing_columns(self, own_names: dict[str, int], filled: dict[int, str]) -> set[str]:
@@ -337,6 +339,8 @@ class RowLooks:
 def _look_with_word_in_name(text: str, amount: str, *, has_other_text: bool) -> Look:
     """Describe a row whose only word for a total is in an id or an account, such as total:fr."""
     if text == _GIVEN_NAME:
+        # The account "suma" may be a person, so it gets a weaker label than "total". Beside other text, as in
+        # `suma,May,5`, the rule takes the row for a payment. `suma,5` is doubtful if 5 adds up the lines above.
         names = Names.NEW_ACCOUNT if has_other_text else Names.SAME_ACCOUNT
         return Look(names, Label.LEADING, text, amount)
     # An account that is just "total" may be a label after all, so the rule treats it like a repeated account.

@@ -74,7 +74,9 @@ def is_admitted(epoch: Epoch, ledger: Ledger, command_version: int) -> bool | No
         return True
     # `line` has all epochs, oldest first. So this is the epoch in which the current lineage began.
     loss = next(recovery for recovery in epoch.line if recovery.lineage == epoch.lineage)
-    # If the record of the recovery that lost data lacks `fork`, it was made by a release without `admit_writes`.
+    # `fork` is the position in the change feed up to which a recovered ledger matches the old one. Recoveries record it
+    # since command version 5, which also brought `admit_writes`, so its absence is taken as the sign of an older
+    # release. A test copy never has a `fork`. With the result None, no health check asks for `raftpay admit`.
     is_from_old_release = loss.fork is None and not loss.is_copy
     if command_version < SETTINGS_VERSION or is_from_old_release:
         return None

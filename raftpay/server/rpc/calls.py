@@ -60,7 +60,8 @@ class CallerConnection(Protocol):
     in_flight: int
     """This many of the client's requests have been started and not answered."""
 
-    # A lone client's request is normally started at once. If this is set, it waits to be batched with those others.
+    # While only one client seems to be active, a node starts its write or read at once, without waiting for more. This
+    # flag prevents that, so that requests which arrive together can share a log entry or a read barrier.
     sent_several: bool
     """True if the client's latest request arrived together with others."""
 
