@@ -12,9 +12,10 @@ finds the other copies, by two more records of a run:
 | the digest of its rows | 0.10.0 | with the same cells, whichever rows are payments, totals or malformed |
 | the digest of its `Sketch` | 0.4.0 | with the same payments, if some disputed rows are read the other way |
 
-Both are found by a search by reference, which waits while a node still fetches the ledger's old transfers. At such a
-time, the smallest hashes of the file's payments (`MinHashes`) are looked up instead, and the search is made only for a
-sketch that the ledger is known to have.
+Both are found by a search by reference, which waits while a node still fetches the ledger's old transfers. A new file
+should not wait for that. So at such a time the digest of the rows is not searched for, and the smallest hashes of the
+file's payments (`MinHashes`) are looked up by id instead. A sketch is searched for, at any time, only if a lookup shows
+that the ledger has stored it, and only among the transfers since then.
 
 A file with skipped or refused lines often comes back corrected, and weeks later. So an edited copy of such a file is
 found too, until the file is *settled*: fully paid, or replaced by a corrected copy that has run to its end.
@@ -74,8 +75,8 @@ class CopySearch:
             return same[0]
         similar = await self._runs_with_fitting_sketch(checked, has_all_history=has_all_history)
         similar = _comparable(similar, own)
-        # A file with too few lines to hold this file's rows and a header is no copy. It may be last month's, with one
-        # payment less.
+        # A copied file had a line for the header, and one for each of this file's rows other than totals and notes
+        # (`skipped_count`). A shorter file is no copy. It may be last month's, with one payment less.
         similar = [run for run in similar if run.lines > rows.row_count - self._source.skipped_count]
         # A sketch omits some fields, so check that each payment of the run agrees with a line of this file in those.
         for run in similar[:_COMPARED_RUNS_MAX]:
@@ -93,8 +94,10 @@ class CopySearch:
             with_all_payments, with_fewer_payments = [digest(checked.sketch.encode())], []
         is_well_formed = checked is not None and not checked.malformed
         if is_well_formed and not has_all_history and await self._register.runs_with_marks(self._marks):
-            # The first digest is that of today's reading. Monthly wages may have stored the same sketch long ago, so a
-            # search for it could wait for old transfers. `find_unsettled` uses the min-hashes instead.
+            # An earlier file has some of these payments, as with wages that are the same each month. It may have stored
+            # this very sketch long ago, and a search from that time on would wait for the old transfers. So leave out
+            # the first digest, that of today's reading. If the earlier file is fully paid and has exactly these
+            # payments, intake.py recognises it. If it is not fully paid, `find_unsettled` looks it up by min-hashes.
             del with_all_payments[0]
         similar = await self._register.runs_with_sketch(with_all_payments)
         # A run with fewer payments is a copy only if it may have left out a row that is a payment today.
@@ -104,7 +107,9 @@ class CopySearch:
         return sorted(similar, key=lambda run: -run.begun_at)
 
     async def find_unsettled(self, own: FileRun, sketch: Sketch) -> list[RecentFile]:
-        """Return the unsettled files of which this one may be a corrected copy, and the file that its name once copied.
+        """Return the unsettled files of which this one may be a corrected copy.
+
+        One more file is considered, settled or not: if a file of this name was once found to be a copy, its original.
 
         Half of the shorter file must agree, even in the references. Otherwise one unpaid line in January would stop the
         wages of February and March.
@@ -116,7 +121,6 @@ class CopySearch:
             # counts at any age here, and even if a corrected copy has settled it.
             runs = [run for run in await self._register.runs_with_marks(self._marks) if not run.done_at]
         files = []
-        # If a file of this name was once found to be a copy, `runs_copied_by_name` returns the run that it copied.
         for run in _comparable(await self._register.runs_copied_by_name() + runs, own):
             theirs = await self._files.sketch_of(run)
             if not sketch.repeats(theirs):
@@ -150,8 +154,9 @@ class CopySearch:
             await asyncio.sleep(0)
         groups = [sendable for group in self._source.disputed if (sendable := set(group).intersection(lines))]
         left_out_today = set(self._source.left_out)
-        # Start from the rows that are left out for another reason than that they may be a wrong total (`suspects`).
-        # Each other reading toggles some disputed rows between paid and left out.
+        # A *suspect* reads like a payment, but is left out today because it may be a total with a wrong amount. Release
+        # 0.10.0 paid such rows. So the other readings begin with one that pays the suspects, and each further one
+        # differs from that by toggling some disputed rows between paid and left out.
         left_out_by_rule = left_out_today.difference(self._source.suspects)
         other_readings = (left_out_by_rule ^ toggled for toggled in islice(_row_subsets(groups), _READINGS_MAX))
         with_all_payments = list[str]()

@@ -4,6 +4,10 @@ A --run name, such as wages-2026-12, says which period a file's payments belong 
 paying one version of a file, and its *sketch* has two short checksums for each payment. Files with the same --run name
 are *namesakes*. intake.py uses this module before a run begins.
 
+A file's runs form its *history*, and the runs that are versions of the same payments form a *family*. For example,
+wages.csv is paid (run 1), corrected (run 2), and filled with next month's wages (run 3). That is one history with two
+families: runs 1 and 2, and run 3.
+
 The first run under a name records its --key, or that it has none. Another key would give the same lines other ids, so
 a name keeps its key.
 
@@ -45,7 +49,7 @@ _Checksums = Counter[tuple[int, int]]
 class _Entry(NamedTuple):
     """One run in a name's list. It says where the run's sketch is, so that one request reads many sketches."""
 
-    # The digest that identifies the run's file, and the run's number among those of that file.
+    # The digest that identifies the run's history, and the run's number in that history, from 1.
     history: str
     number: int
     sketch_digest: str
@@ -117,7 +121,7 @@ class RunName:
             if entry.number > len(runs):
                 # `reconcile` has brought back the entry, but not yet its run.
                 continue
-            # The runs of all versions of the same payments form one *family*, which counts as one file.
+            # Each family counts as one namesake, however many of its runs are in the list.
             family = runs[entry.number - 1].family
             if family == own.family or family in namesakes:
                 continue

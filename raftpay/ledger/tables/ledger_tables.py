@@ -152,7 +152,8 @@ class LedgerTables:
     def use_cards(self) -> None:
         """Record permanently that a feature of CARDS_VERSION, such as a value date, is in use.
 
-        Older nodes would misread the rows. This stores a setting, and any setting prevents a downgrade to them.
+        Older nodes would misread the rows. Settings came with the same command version, and a ledger that has any
+        setting never goes back to an older version (`Ledger.version_min`). So storing one prevents a downgrade.
         """
         if not self.uses_cards:
             self.settings.put(_USES_CARDS, b"yes")
@@ -208,8 +209,8 @@ class LedgerTables:
 
         `debit` and `credit` are account numbers, and `amount` is what actually moves. `target` is the transfer being
         posted, voided, reversed or expired. If the new row reserves the rest of a hold, `target` is that hold.
-
-        `hold_total` and `expires_at` are the row's fields of those names (LedgerRow), and are 0 for most rows.
+        An adjustment and a successor have a `hold_total`: what was captured plus what is still reserved. `expires_at`
+        is a successor's deadline in nanoseconds, or PARTIAL_REFUND_MARK in some reversals. Otherwise both are 0.
         """
         transfers = self.transfers
         accounts = self.accounts
@@ -346,6 +347,8 @@ class LedgerTables:
             assert timestamp >= transfers.last_timestamp
             transfers.rows[id_] = row
             transfers.last_timestamp = timestamp
+            # An imported transfer brings its own timestamp, which may be before that of an earlier expiry row. Queries
+            # by time can then no longer assume that the timestamps ascend with the row numbers.
             if flags & IMPORTED and timestamp < transfers.last_expiry_at:
                 transfers.is_out_of_order = True
 
@@ -364,9 +367,11 @@ class LedgerTables:
         assert target.row < row
         if flags & REVERSAL:
             transfers.reversed_amounts.add(target.row, amount)
+            # If the target is itself a refund, reversing it lowers the net refunds of the payment that it refunded.
             transfers.count_reversed_refund(target, amount)
         else:
             self.pendings.end(target.link, status_after(flags))
+            # An old hold is kept in memory while it is open. Count one more ended hold, so that it can be freed.
             transfers.note_ended(target, 1)
         return target.row
 

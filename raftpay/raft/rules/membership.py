@@ -47,7 +47,9 @@ class PeerWatermarks:
         hard_state = self._log.hard_state
         is_first_contact = not hard_state.watermarks and not hard_state.bootstrap_config
         if is_first_contact:
-            # Save the watermarks at once. If the journal is lost later, they show that this directory is not new.
+            # If the journal is lost later, the hard state must show that this directory is not new. On a node that
+            # founded the cluster, the first configuration (`bootstrap_config`) shows that. A node that joins later has
+            # none, so it saves its first watermark at once.
             self.save()
 
     def note(self, peer: str, *, term: int = 0, index: int = 0) -> None:
@@ -113,8 +115,9 @@ class Membership:
         self._counted_peers: frozenset[str] = frozenset()
         self._has_own_vote = False
         self._voters_count = 0
-        # An entry must be on this many disks before it commits: a majority of the cluster's size. That size also
-        # counts the members that have lost their vote for now (`regular_members`).
+        # An entry must be on this many disks before it commits: a majority of the cluster's size, which also counts the
+        # members that have lost their vote for now. Otherwise, if two of three voters returned with empty disks and
+        # became learners, the third would acknowledge payments that only its own disk has.
         self.copies_min = 1
         # True if so many members are learners that a majority of the voters is less than `copies_min`.
         self.needs_learners = False
@@ -215,7 +218,8 @@ class Membership:
             return self._options.command_version
         if not self.command_version:  # This node has no configuration yet.
             return held_version
-        # Announcing less than the cluster has used does no harm: `connected_hellos` raises the version again.
+        # Holding back must not raise the cluster's version: if that is 4 and the node is held at 5, it announces 4.
+        # Nor can it undo a finished upgrade, because `connected_hellos` raises a held version to the highest used.
         return min(held_version, self.command_version)
 
     def record_hello(self, hello: Hello) -> bool:
@@ -316,7 +320,10 @@ class Membership:
 
     @property
     def is_spare(self) -> bool:
-        """Return whether this node is marked as a spare. A voter gets that mark just before it loses its vote."""
+        """Return whether this node is marked as a spare.
+
+        A voter that is being replaced becomes the spare in turn. It gets the mark first, and loses its vote next.
+        """
         own = self.members.get(self.name)
         return own is not None and own.is_spare and own.incarnation == self._log.hard_state.incarnation
 
