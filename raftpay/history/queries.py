@@ -254,8 +254,9 @@ class SealedFiles:
         self._floors = TimeFloors(archive.sealed)
         pager = compiled_pager(archive) if archive.is_compiled else AccountPager(archive, self._ledger_rows)
         self._accounts = AccountHistory(archive, self._read, pager)
-        # A search with a limit of 0 only prefetches rows for the next search. This has what identifies that search
-        # (None if nothing is prefetched), and its rows (None if there were too many, or they were unreadable).
+        # While a linearizable search waits for its read barrier, the node may run it with a limit of 0, which only
+        # prefetches its rows. This keeps them for the real search. It has what identifies that search (None if nothing
+        # is prefetched), and the rows (None if there were too many, or they were unreadable).
         self._prefetched: tuple[object, list[LedgerRow] | None] = None, None
 
     @property

@@ -68,6 +68,7 @@ def choose_run(history: Sequence[FileRun], version: FileVersion, *, run_name: st
         return RunChoice(versions[-1], versions[:-1])
     run = next_run(history, version, run_name=run_name)
     if versions:
+        # All versions of the same payments have the same `base`, which is the number of the first one's run.
         run = replace(run, base=versions[-1].base, name=versions[-1].name)
     return RunChoice(run, versions)
 
@@ -128,7 +129,8 @@ class VersionDifference:
     gone: int = 0
     # Whether some line has the id of an earlier payment, but different content.
     has_altered_id: bool = False
-    # Whether some line has an id that an earlier version has recorded, but not yet sent. It may be about to.
+    # Whether some line has an unpaid id of an earlier version, while the latest version's run is unfinished. Another
+    # command may be about to pay that id.
     has_unanswered_id: bool = False
     # The number of unpaid lines that have a new id but the content of an earlier payment.
     repeated: int = 0
@@ -143,6 +145,8 @@ class VersionDifference:
     @property
     def is_repeated(self) -> bool:
         """Whether so many lines equal earlier payments that the file may be a second export of them, with new ids."""
+        # In a second export, a payment counts both as an unpaid line (its new id) and as gone (its old id). The smaller
+        # of these two counts is the most payments that the versions could share, and half of that is enough.
         return self.repeated > 0 and 2 * self.repeated >= min(self.unpaid, self.gone)
 
 
@@ -216,8 +220,10 @@ class EarlierPayments:
         Ids from a file's id column are used up later, by `replace`, because the new version may still contain them.
         """
         for run in runs:
-            self._is_last_unfinished = not run.through_at
-            # A `listed` run has the ids of other files' payments among its own, and those may be of any age.
+            self._is_last_unfinished = not run.through_at  # That time is 0 until every line has been answered.
+            # A payment from before the first version was begun came from another file, and does not count. But if a run
+            # is `listed`, other files are known to have paid some of its lines. Its ids then include those payments,
+            # which may be of any age.
             since = 0 if run.listed else runs[0].since
             spends_ids = is_final and not run.has_ids
             # A refused payment is retried under a new id. With `is_retry`, the submitter sends our record under that

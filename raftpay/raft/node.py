@@ -325,7 +325,11 @@ class RaftNode:
 
     @property
     def is_spare(self) -> bool:
-        """Return whether this node is a spare. A voter that is being replaced counts only once it has lost its vote."""
+        """Return whether this node is a spare.
+
+        The configuration marks a voter as a spare when its replacement begins, and takes its vote away in a later
+        step. This is False between the two.
+        """
         return self._engine.membership.is_spare and not self.is_voter
 
     @property
@@ -335,7 +339,10 @@ class RaftNode:
 
     @property
     def upgrade_holders(self) -> list[str]:
-        """Return the members that keep the cluster at an older command version although their release is newer."""
+        """Return the members on which an operator holds back an upgrade, until `finish_upgrade`.
+
+        They announce an older command version than their release supports, which keeps the cluster at that version.
+        """
         return self._engine.membership.upgrade_holders
 
     def addresses(self) -> dict[str, str]:

@@ -319,8 +319,8 @@ class JetStreamSender:
         self._missing_acks = 0
         # The failed attempts of each event that is not stored yet, by cursor.
         self._attempts: dict[str, _Attempts] = {}
-        # The monotonic time of the first "message id in process" reply since the last connection error, or infinity. If
-        # such replies persist, the events get new message ids.
+        # The monotonic time of the first "message id in process" reply since the last connection error, or infinity.
+        # Only such an error resets it. From ANSWER_S_MAX after this time, an event with that reply gets a new id.
         self._in_process_since_s = math.inf
 
     async def send(self, events: Sequence[RelayEvent]) -> int:
@@ -453,8 +453,8 @@ class JetStreamSender:
             may_retry_at_once = False
             if problem.err_code == _ID_IN_PROCESS:
                 self._in_process_since_s = min(self._in_process_since_s, time.monotonic())
-                # The event gets a new id only once the old one is no longer expected to be stored: its last attempt was
-                # definitely refused, or such replies have persisted for ANSWER_S_MAX.
+                # An event with a new id is stored twice if its earlier attempt still succeeds. So it gets one only if
+                # that attempt was definitely refused, or if the first such reply is older than ANSWER_S_MAX.
                 may_retry_at_once = attempts.is_refused or time.monotonic() > self._in_process_since_s + ANSWER_S_MAX
                 attempts.spent_ids += may_retry_at_once
             elif problem.err_code == _TOO_LARGE and len(event.body) > SHORT_BYTES_MAX:

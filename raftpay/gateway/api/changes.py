@@ -34,6 +34,8 @@ _POLL_SILENCE_S_MAX: Final = 50.0
 
 After = Annotated[str, Meta(max_length=200, description="A cursor, `start` or `end`.", examples=["start"])]
 Internal = Annotated[bool, Meta(description="False leaves out the events that have `is_internal`.")]
+# A reader may have acted on events beyond its saved cursor. If a restore loses only those events, the cursor
+# survives, and the reader would never learn of the loss. So a loss ends all cursors, unless the reader sets `rewinds`.
 Rewinds = Annotated[
     bool,
     Meta(description="Events that survive a restore keep their cursors. Only if you never act beyond `after`."),

@@ -93,11 +93,14 @@ def check_form(event: Transfer, account_ids: Container[str]) -> CreateTransferRe
 
 
 def _has_conflicting_flags(flags: int, kind: int) -> bool:
+    """Return whether the flags give more than one kind, or include one that the others rule out."""
     if kind.bit_count() > 1:
         return True
     forbidden = CARD_FLAGS & ~_CARD_FLAGS_BY_KIND[kind]
+    # Only an ordinary payment or a new hold can balance or close an account, and only without any of the CARD_FLAGS.
     if flags & (HAS_TARGET | CARD_FLAGS):
         forbidden |= BALANCING | CLOSING
+    # An imported transfer may end a hold but not continue it, as these two flags do by adding a row for its rest.
     if flags & IMPORTED:
         forbidden |= KEEP_REST | ADJUST
     return bool(flags & forbidden)

@@ -129,7 +129,8 @@ class MessageSource(LineSource):
         if self._statuses.is_final:
             self.record = self.record._replace(done_at=await submission.finish(client, self.message))
         else:
-            # There is nothing to record. Send a harmless write anyway: it fails if the ledger was restored meanwhile.
+            # There is nothing to record, but the report must not confirm payments that a restore has lost. After such
+            # a restore, the ledger refuses every write of a client that knew it before. So send a harmless one.
             await submission.open_register(client)
 
     def _report_refusal(self, error: MessageError) -> ConfigError:

@@ -58,8 +58,9 @@ class Inventory:
     @property
     def first_gap(self) -> Gap | None:
         """Return the first entry after `base` that the journal lacks, or None if it lacks none."""
-        # The term matters if the log's end is lost. Only a peer that has an entry of this node's current term may then
-        # supply the lost entries.
+        # The term matters if the log's end is lost, because no later entry can then show that a peer has the same log.
+        # The peer must have an entry of this node's current term instead. It then has the log of that term's leader,
+        # which may replace this node's as it would in replication.
         return self.journal.first_gap(self.base, self.hard_state.term)
 
     def survey(self) -> Survey:
