@@ -10,7 +10,12 @@ changes. Rows that left memory earlier are not in the snapshot, but in the seale
 A large ledger first calls `write_tables`, which puts its older accounts and holds into table files. Most of those files
 exist already, from the last snapshot. Without that call, the snapshot has everything itself.
 
-messages.py describes the format. A snapshot of version n + 1 has the row columns of command version n.
+The loader applies a snapshot's rows to its *opening* balances, which are those at the start of the oldest segment in
+memory, and must arrive at its current balances.
+
+messages.py describes the format. A snapshot of version n + 1 has the row columns of command version n. Several parts
+changed with command version 4. `v4_start` has the row and the account at which the ledger began to use that version. It
+is None until then, and the snapshot keeps to the older parts, so that older releases can read it.
 """
 
 from array import array
@@ -142,10 +147,10 @@ class LedgerSnapshot:
         self._reversed_amounts = [] if self._v4_start else transfers.reversed_amounts.shared_parts()
         self._retained = transfers.retained.parts()
         self._blocks = transfers.blocks[omitted_blocks:]
-        # The index of the first status to write. Since command version 4, the loader needs none for the holds before
-        # the snapshot's first block, because it gets only open ones from there.
+        # The index of the first status to write. Since command version 4, the holds before the snapshot's first block
+        # need none: the snapshot keeps such a hold only if it is open, so the loader knows its status.
         self._first_status = place_of(pendings.slots, self._blocks[0].first_slot) if self._v4_start else 0
-        # These are the accounts at the oldest segment boundary, and now.
+        # These are the accounts with their opening balances, and as they are now.
         self._views = [window.boundaries[0].balances, accounts.view()]
         self._files = files
         # There are three layouts: the ledger's own, a copy of it as it is now, and the one that `write_tables` makes.
@@ -223,11 +228,17 @@ class LedgerSnapshot:
             yield from self._block(block, row_version)
 
     def _files_messages(self) -> Iterator[Struct]:
-        """Yield the message that names the table files, and then a hash of each stored group's current balances."""
+        """Yield the message that names the table files, and then a hash of each stored group's current balances.
+
+        A *group* is a range of accounts that are stored together. Its files have only the opening balances, so the
+        loader computes the current ones by replaying the rows, and checks them against the hash.
+        """
         accounts = self._layout.accounts
         holds = [file.message for file in self._layout.holds]
         size = self._columns.details.group_accounts
-        # `_measured` has the size of the metadata of the newest segment's accounts, and up to which account it counts.
+        # The metadata of new accounts counts towards the size at which a segment ends. `_measured` says up to which
+        # account it has been added up for the current segment, and its bytes so far. Without that pair, the loaded
+        # ledger would have to read the table files to measure it again.
         yield FilesPart(size, [*accounts.groups], {**accounts.changes}, holds, self._measured)
         yield from map(self._account_writer().replayed, range(len(accounts.groups)))
 

@@ -189,13 +189,16 @@ class AdminOperations:
             return
         self._access_changes.append((entry.name, call))
         if self._awaits_opening():
-            # A closed ledger skips ordinary commands, so send the event as a change to the same epoch.
+            # A closed ledger skips ordinary commands, but carries out a command that comes with a change of its epoch,
+            # such as its opening. So attach the event to a "change" that leaves the epoch as it is, and thus closed.
             event = AuditEvent(call.caller.name, description, entry)
             self._epoch_changer.change(call, check_single_request(event), self._machine.epoch)
         elif not self._is_audited(call):
             call.refuse(UNAVAILABLE, "a node runs an older release, which has no access list: upgrade all nodes first")
         elif entry.accounts:
-            # A token that is limited to some accounts first gets its mark (ownership_marks.py), and is then granted.
+            # A token that is limited to some accounts gets a *mark* in the ledger before it is granted. Without one,
+            # it would pass for a token of an early release, which may settle old holds whose owner was never recorded
+            # (ownership_marks.py).
             marked_call = _AuditedCall(call, partial(self._submit, call, description, entry))
             self._group_commit.submit(marked_call, token_mark(entry.token))
         else:
@@ -218,6 +221,7 @@ class AdminOperations:
         A restore can bring back access that was revoked, so admins must be able to revoke it before opening.
         """
         epoch = self._machine.epoch
+        # Two other kinds of ledger are closed too: one that a successor has replaced for good, and a standby's.
         return not epoch.is_open and not epoch.successor and self._config.standby is None
 
     # ---- members ----------------------------------------------------------------------------------------------------

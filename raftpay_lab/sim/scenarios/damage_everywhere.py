@@ -190,7 +190,9 @@ class _Scatterer:
             if other.name == place.name and other.start < stop and start < other.stop
         ]
         # If the last entry's length is lost, the node may be unable to tell whether more entries were there.
-        # Such damage is skipped, and so is any that would hit the last intact copy of an entry.
+        # Such damage is skipped, and so is any that would hit the last intact copy of an entry. A deleted file takes
+        # the length with it, but the journal's superblock still says up to which entry it was synced. This scenario
+        # relies on that record after a kill, and does not after a power loss.
         hides_length = {"flip": offset - place.start in _LENGTH_BYTES, "sector": True}.get(way, self._is_power_lost)
         hides_end = hides_length and max(node.entries) in hit
         if hides_end or not all(any(other.has_entry(entry) for other in self._others(node)) for entry in hit):
