@@ -8,7 +8,7 @@ The node removes both as soon as its history is complete, or at its next start i
 it uses the backup that its cluster file names. It takes the store's credentials from its environment, and only reads,
 so a test copy needs no right to write.
 
-Nothing has to be reserved in the backup. Sealed files are in `history/`, from which expiry never removes anything.
+The files cannot expire while a node still needs them: they are in `history/`, from which expiry never removes anything.
 """
 
 import logging
@@ -169,7 +169,11 @@ class BackupSource:
         return worker
 
     def note_damaged(self, file: StateFile) -> None:
-        """Do nothing. The file had the digest that the snapshot names, so another download would give the same."""
+        """Ignore the fetcher's report that the segment with this file has failed verification.
+
+        A peer would be told, so that it can repair its copy. But a download from the backup has already been checked
+        against the digest that the snapshot names, so another download would give the same bytes.
+        """
 
     def _download(self, file: StateFile) -> bytes:
         objects = self._objects or self._open()

@@ -108,6 +108,13 @@ class PeriodLock(Struct, frozen=True):
     offset_minutes: int
 
 
+# A sum needs each account's balances at one point in the ledger, while payments go on between its requests. It gets
+# them in one of two ways:
+# - It subtracts all later rows, and then adds the accounts' current balances. `row` advances as rows are subtracted.
+# - It looks up each account's past balances in its history (`looks_up`). It does so if that is cheaper, if timestamps
+#   are out of order at that point, or if new rows arrive too fast for subtracting.
+# A sum by value date also adds the transfers that were booked after its day, but are back-dated to it or to an earlier
+# day. It goes through them by value date and then by row, and `late` is its place among them.
 class SumProgress(Struct, array_like=True):
     """The point at which a sum of balances continues, if the sum takes several requests.
 

@@ -39,9 +39,11 @@ class ControlRequest(Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
     sickness: Sickness | None = None
     # Further nodes to which the action applies.
     more_nodes: tuple[str, ...] = ()
-    # `one_way` and `peers` are arguments of `LocalCluster.cut`, and `force` is an argument of `LocalCluster.wipe`.
+    # For "cut": block only the messages that come "in" to the named nodes, or that go "out". None blocks both.
     one_way: Literal["in", "out"] | None = None
+    # For "cut": the nodes from which the named ones are cut off. If it is empty, they are cut off from all others.
     peers: tuple[str, ...] = ()
+    # For "wipe": delete the data even if no majority of the voters works without these nodes.
     force: bool = False
 
 

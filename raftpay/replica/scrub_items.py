@@ -5,7 +5,7 @@
 | a journal segment | rewriting the entries in place, from memory or else from a peer |
 | a snapshot | taking a new one of the state in memory |
 | a table file of a snapshot | fetching a peer's copy, or else taking a new snapshot if memory has its content |
-| a file of sealed history | fetching a peer's copy, and verifying its digest |
+| a file of sealed history | fetching a peer's copy, and verifying that it has the same rows |
 | a file derived from history | rebuilding it |
 
 A *table file* holds a part of a large ledger's accounts or holds, and several snapshots share it. A *derived* file,
@@ -194,7 +194,8 @@ class JournalItem:
             if len(payloads) < len(run):
                 return self._compact_away(reading, "no peer has an intact copy")
             journal.rewrite(run[0], payloads)
-        # The journal appends to its last segment, so only the end of an earlier one may be erased.
+        # `damage.dirty` has the byte ranges after the last entry that should be zero but are not. They may be erased
+        # only in an earlier segment, because the journal appends to its last one.
         if reading.is_finished and self.number in journal.segment_numbers[:-1]:
             for start, stop in damage.dirty:
                 journal.erase_unused_end(self.number, start, stop)
@@ -373,7 +374,8 @@ class SealedItem:
             if not isinstance(problem, CorruptionError | DiskFullError):
                 raise problem
             tried.append(peer)
-        # The peer's copy has the same rows, but may have other bytes. The archive then no longer has `self.file`.
+        # The peer's copy has the same rows, but other bytes if another release encoded it differently. The archive then
+        # records the new digest instead of that of `self.file`, and a new snapshot must name it too.
         if not self.is_current():
             self.parts.snapshots.request("a peer's copy of a file has another digest than the snapshot names")
         return None

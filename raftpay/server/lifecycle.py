@@ -65,7 +65,8 @@ class StateRules:
     read_refusal: str | None
     # True if the leader can reject an unknown token as invalid. False if another cluster might know the token.
     may_reject_token: bool
-    # True if the node can reject an unknown cursor as invalid. If False, the client is told to ask elsewhere.
+    # True if the node can reject an unknown cursor as invalid. False while it has yet to rule out a successor, from
+    # which the cursor might come. The client is then told that this node is unavailable, and asks elsewhere.
     may_reject_cursor: bool = True
 
 
@@ -261,6 +262,8 @@ class Lifecycle:
             # A follower relies on its own check of the target, and on what the leader reports about itself.
             leader_health = raft.health.peers.get(raft.leader or "")
             is_confirmed = fence.has_looked and not (leader_health and leader_health.is_refusing)
+        # A leader that is not confirmed refuses writes. If it is also fenced, because its lease has ended or its log
+        # has forked, it may lack payments, and refuses current reads too.
         return LedgerFacts(
             has_successor=self._has_successor(),
             is_following=self._is_following(is_empty=is_empty),

@@ -136,6 +136,8 @@ class Service:
         # The number of the slice in which the check after the read barrier last passed, or -1. Nothing else runs during
         # a slice, so its later queries skip the check.
         self._checked_slice = -1
+        # Returns the epoch whose lineage cursors name. That is the ledger's own, except that a restored ledger which
+        # expects to have lost nothing already uses the old lineage, to which `raftpay open` will then return.
         self._cursor_epoch = CursorEpoch(replica).current
         answer_changes = partial(self._submit_query, changes_page)
         self.change_waiters = ChangeWaiters(replica, config.limits, self._cursor_epoch, answer_changes)
@@ -352,7 +354,8 @@ class Service:
         """Refuse a query that needs current data if another cluster may have newer data. Return whether it did.
 
         `has_passed_barrier` is False for the check on arrival, and True for the check just before the query is
-        answered.
+        answered. On arrival, a query is also refused while this node cannot apply its log until it has fetched more
+        history, because the query would wait for an unknown time.
         """
         why: str | None = None
         if request == _PROBE:
@@ -399,6 +402,8 @@ class Service:
         if call.connection.is_full:
             call.refuse(OVERLOADED, "too many unread responses on this connection; read them, then try again")
             return
+        # A page's cursor goes out with the lineage as a prefix (`with_lineage`). `strip_lineage` takes it off when the
+        # cursor comes back, and raises CursorLost if it is another lineage, because rows may have been lost since.
         epoch = self._cursor_epoch()
         lineage = epoch.lineage
         size_bytes = self._config.limits.message_bytes_max

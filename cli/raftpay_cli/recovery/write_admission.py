@@ -66,7 +66,8 @@ def open(settings: CliSettings, yes: bool, replaces: str | None) -> int:
     if warning is not None:
         say(warning)
     elif opened.lineage != preview.epoch.lineage:
-        # The restore had assumed a loss, and the opening has taken that back.
+        # A restore begins a new lineage, because it must assume that payments were lost. The opening returns to the old
+        # lineage if it finds that none was, so a change of lineage here means that nothing is missing.
         say("Its backup was synchronous, and nothing is missing. Give all programs the addresses of its nodes.")
         say(UNLESS_TARGET_WAS_ABANDONED)
     if not opened.is_admitted:

@@ -58,10 +58,11 @@ class RunSet(ABC):
 
     # The names of this index's files begin with this.
     prefix: str
-    # A new index file (run) covers `width` segments, and a merge combines `fan_in` files into one. The files of the
-    # newest `unmerged` segments are never merged.
+    # A new index file (run) covers `width` segments, and a merge combines `fan_in` files into one.
     width = 1
     fan_in = 4
+    # The files of this many newest segments are not merged yet. The key index needs that: when a restarted node replays
+    # those segments' entries, its duplicate check must skip their ids, and it can skip only whole files.
     unmerged = 0
     # A merge of at least this many segments is *large*: at full speed, it would keep a disk busy for seconds.
     large_segments = 64
@@ -69,7 +70,8 @@ class RunSet(ABC):
     def __init__(self, disk: Disk, read_cache: ReadCache) -> None:
         self._disk = disk
         self._read_cache = read_cache
-        # The index's files, oldest first. They cover the segments from number 0 on. Only the key index may have gaps.
+        # The index's files, oldest first. They cover the segments from number 0 on, without a gap. The key index
+        # overrides `_activate_waiting` to allow gaps.
         self.runs: tuple[IndexRun, ...] = ()
         # The names of the index files that must be rebuilt.
         self.damaged: set[str] = set()
@@ -83,7 +85,8 @@ class RunSet(ABC):
         self._tasks: list[RunTask] = []
         # The spans of the tasks that have failed, and wait for `retry_deferred`.
         self._deferred: set[range] = set()
-        # The number of steps that `work` has done. A subclass may reset it.
+        # The number of steps that `work` has done. The key index resets it with each new segment, to tell how much of
+        # the merging that the next segment calls for has been done already.
         self._step_count = 0
         # The names of the damaged index files that a read or merge found. `on_repaired` is called only for these.
         self._found_in_use: set[str] = set()

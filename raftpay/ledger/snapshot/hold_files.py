@@ -25,8 +25,8 @@ from raftpay.ledger.table_files import TableFiles, TableRef
 from raftpay.ledger.tables.account_columns import pack_numbers, pack_texts, unpack_numbers, unpack_texts
 from raftpay.ledger.tables.holds import PENDING_OPEN, PendingTable, RetainedPart
 
-# A new file has a quarter as many holds as a group has accounts (tables/account_details.py). If fewer than a quarter of
-# that many are left of a file, they join the holds of the next file.
+# A new file is full at a quarter of `group_accounts`, the number of accounts in a table file of accounts. By default
+# that gives 16,384 holds. If fewer than a quarter of those (4,096) are left of a file, they join the next file's holds.
 _SIZE_DIVISOR: Final = 4
 # This table for `bytes.translate` maps a hold's status to 1 if the hold is open, and otherwise to 0.
 _IS_OPEN: Final = bytes(status == PENDING_OPEN for status in range(256))
@@ -53,7 +53,11 @@ _decode: Final = msgpack.Decoder(_PackedHolds).decode
 
 
 def _encoded(holds: _PackedHolds) -> bytes:
-    """Return the same bytes as `_encode`, which would hold the GIL while it copies up to 64 MiB of metadata."""
+    """Return the same bytes as `_encode`, without stalling the event loop from the snapshot's thread.
+
+    `_encode` would hold the GIL while it copies up to 64 MiB of metadata. So large items get their msgpack header by
+    hand, and are copied only by `bytes.join`, which releases the GIL for a large result.
+    """
     count = len(holds.columns)
     # To get only the header of a msgpack array, encode an array of nils, which take one byte each, and cut those off.
     parts = [_encode((holds.rows, [None] * count))[:-count]]

@@ -86,8 +86,9 @@ class LoadedTables(NamedTuple):
     time: int
     # The snapshot's table files, on which the next snapshot builds.
     layout: FileLayout
-    # The value for `RowWindow.measured`, if the snapshot has table files: up to which account the metadata of the
-    # newest segment's accounts has been measured, and its size in bytes.
+    # The metadata of new accounts counts towards the size at which a segment ends. This has the account number up to
+    # which it has been added up for the current segment, and the sum in bytes. Only a snapshot with table files stores
+    # it, because adding it up again would read those files.
     measured: tuple[int, int] | None = None
 
 
@@ -101,7 +102,8 @@ def load(chunks: Iterable[bytes], sizes: WindowSizes, files: TableFiles | None) 
     """Build the ledger's state from a snapshot. `sizes` must be the sizes that the snapshot was made with.
 
     Raises LedgerSnapshotVersionError for an unknown version, and ValueError if the snapshot is corrupt or inconsistent.
-    Raises DamagedFileError if a table file is damaged or missing. Files of details are not read.
+    Raises DamagedFileError if a table file is damaged or missing. The files with the accounts' details (their
+    references and first metadata) are not read, because those stay on disk.
     """
     head, parts = read_ledger_snapshot(chunks)
     # The head does not store `group_accounts`, which may differ between nodes, so that field is not compared.
@@ -205,7 +207,8 @@ class _SnapshotLoader:
         except ValueError as error:
             raise ValueError(f"the ledger snapshot does not fit its table files: {error}") from error
         self._retained = [kept for _, parts in holds for kept in parts]
-        # `changes` has the files of changes to accounts by serial number. The newest is not closed yet.
+        # A *change file* has the accounts' values that changed between snapshots, and `changes` has those files by
+        # serial number. The newest counts as *open*, and the next snapshot closes it (account_files.py has the rules).
         self._layout.accounts = AccountLayout(part.groups, part.changes, max(part.changes, default=0))
         self._layout.holds = [stored for stored, _ in holds]
         self._measured = part.measured
@@ -407,6 +410,9 @@ class _SnapshotLoader:
         for kept in self._retained:
             rows += kept.rows
             slots += kept.cells.links
+        # Before command version 4, a snapshot has the status of every hold, so the retained holds must be exactly the
+        # open ones before the first block. Since then (`evicts_outcomes`) it lacks those statuses, so only the order of
+        # the slots and the number of open holds can be checked.
         if self._tables.evicts_outcomes:
             is_ascending = all(map(lt, pendings.slots, pendings.slots[1:]))
             is_complete = is_ascending and pendings.statuses.count(PENDING_OPEN) == self._open_count
@@ -475,6 +481,7 @@ class _SnapshotLoader:
         now = accounts.view()
         group_size = accounts.details.group_accounts
         groups = self._layout.accounts.groups
+        # Remember the accounts' state at this snapshot, so that the next one can find out what has changed since.
         self._layout.accounts = replace(self._layout.accounts, moment=Moment.of(boundaries[0].balances, now))
         if not self._are_balances_as_stored(now, group_size, len(groups)):
             raise ValueError("the ledger snapshot is corrupt: the account balances do not follow from the transfers")

@@ -121,7 +121,8 @@ def transfers_in(request: CheckedRequest) -> list[Transfer]:
         return batch.events
     transfers: list[Transfer] = []
     for transaction in batch.events:
-        # An overlong id is cut to one character over the limit, because each leg gets a copy of it.
+        # A leg's default id contains the transaction's id, so a huge id would be copied for each leg. Cut it to one
+        # character over the limit, which keeps it invalid.
         legs = complete_legs(transaction.id[: ID_LENGTH_MAX + 1], transaction.legs, None)
         if transaction.has_conditions:
             # Mark every leg as LINKED, because a failed condition undoes even the last one.
@@ -131,7 +132,10 @@ def transfers_in(request: CheckedRequest) -> list[Transfer]:
 
 
 def reversed_on_conditions(request: CheckedRequest) -> list[tuple[str, str]]:
-    """Return (transaction id, id of the reversed transaction) for each conditional reversal in the request."""
+    """Return (transaction id, id of the reversed transaction) for each reversal in the request that has conditions.
+
+    A failed condition undoes the reversal's credits, so they could test another's balance (`complaint_about_credits`).
+    """
     # A reversal counts as LEGS_MAX events, so a request with a lower count cannot contain one.
     if request.event_count < LEGS_MAX or not request.is_transactions:
         return []
@@ -244,6 +248,8 @@ def _transfers_violation(transfers: Iterable[Transfer]) -> str:
     for transfer in transfers:
         if violation := _id_violation(transfer.id):
             return violation
+        # This rule comes from release 0.2.0, which recorded a hold's owner by adding a mark to its batch
+        # (ownership_marks.py). An imported hold could get no mark, because a batch is imported as a whole.
         if (transfer.flags & _IMPORTED_HOLD) == _IMPORTED_HOLD:
             return f"{transfer.id!r} is an imported hold, which only a payer for all accounts may place"
     return ""
