@@ -128,8 +128,9 @@ def _from_json_object(kind: type[Struct], given: dict[str, Any]) -> Any:
     for key, field in known.items():
         if field.required and field.name not in fields:
             raise ValueError(f"{_name_of(kind)} lacks {key}")
-    # With `is_from_file`, an overdraft limit of 0 is ignored if the account has CREDITS_MUST_NOT_EXCEED_DEBITS.
-    # Otherwise any limit implies the flag DEBITS_MUST_NOT_EXCEED_CREDITS.
+    # Any overdraft limit, even 0, implies the flag DEBITS_MUST_NOT_EXCEED_CREDITS. `is_from_file` makes the exception
+    # that CSV files need, whose columns often have a value in every row: a limit of 0 is ignored if the account has the
+    # opposite flag, CREDITS_MUST_NOT_EXCEED_DEBITS.
     return account_of(fields, is_from_file=True) if kind is Account else kind(**fields)
 
 

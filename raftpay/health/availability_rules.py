@@ -206,7 +206,8 @@ def _is_heard_now(moment: ClusterMoment, node: ObservedNode) -> bool:
             continue
         if not any(peer.name == node.name and peer.connected for peer in status.peers):
             continue
-        # The peer is connected. Also require recent replies, unless the peer has no measurements or follows this node.
+        # A node that hangs stays connected, so also require a sign of life: the peer still takes this node for its
+        # leader, or has had recent replies from it. If the peer has no samples, only the connection can be judged.
         if sample is None or status.leader == node.name or sample.peers.get(node.name, PeerSample()).replies:
             return True
     return False
@@ -330,6 +331,7 @@ def _lag_by_statuses(moment: ClusterMoment, leader: ObservedNode, node: Observed
         entries=leader_status.commit_index - node_status.applied_index,
         behind_s=(leader_status.ledger_time - node_status.ledger_time) / 1e9,
     )
+    # One entry can advance the ledger's time by any amount, as after an outage. Lacking only one does not count as lag.
     return lag if lag.behind_s > _LEDGER_BEHIND_S_MAX and lag.entries > 1 else None
 
 

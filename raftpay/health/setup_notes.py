@@ -71,7 +71,8 @@ def _counts_for_majority(status: NodeStatus) -> bool:
     # those that the node has already stored, which reach up to its own commit index.
     unstored = report.left_entries - (status.commit_index - status.applied_index)
     # A node that fetches or loads a snapshot (the other steps) does not count. Under load some entries are always on
-    # their way, so allow for a second's worth of them, but at most a tenth of the backlog.
+    # their way, so allow for a second's worth of them, but at most a tenth of the backlog. A node that waits for
+    # history applies nothing, so its backlog divided by the seconds of its catch-up estimates a second's worth.
     return report.step in ("log", "history") and unstored <= report.left_entries / max(10, report.elapsed_s)
 
 

@@ -3,12 +3,16 @@
 intake.py calls this module before the file's *run*, the ledger's record of paying it, begins. For example, monday.csv
 has paid Ann and Bob, and rest.csv lists Ann, Bob and Cho. The user is asked, and with --rest only Cho is paid.
 
+A file that is corrected and paid again with --rest has several *versions*, each with its own run. versions.py compares
+those with each other, and this module compares the file with other files.
+
 A line *matches* a payment that has the same payer, payee and amount. Each payment can match only one line. Some matches
 are coincidences, so another file counts as *related*, and the user is asked, only in these cases:
 
 1. More than half of either file matches, or more than a quarter if that is over ten lines. It is also enough if all
    other files together match more than half of this one.
-2. More than a few matches also have the same reference, or have no reference on either side.
+2. More than a few matches also have the same reference, or have no reference on either side. It is also enough if such
+   matches are a third of the shorter file.
 3. One match has the same distinctive reference: one that contains a digit, or that no other line has.
 4. One match has the same reference, and the other file is older than those days and has the same --run name.
 
@@ -108,7 +112,8 @@ class Overlap:
 
         That is so if a line is paid or may be an edited payment, or if a related file is unfinished and may still pay.
         There is no need if the ledger has lately refused all the shared payments, or another file has taken them over.
-        If they were refused longer ago, they may be last month's, and still owed.
+        If they were refused longer ago, the user must confirm too. The other file may then be last month's wages, which
+        are still owed, and this month's file must not take over from it unasked.
         """
         if self.paid or self.altered:
             return True
@@ -267,6 +272,9 @@ class OverlapSearch:
         """Add the files that took over from a compared file, if both have a line of this one.
 
         Without them, a line that was refused in the compared file and paid by its taker would seem unpaid.
+
+        `_recent` has every file that began in the *loaded days*. Those are the last few days, and reach further back if
+        another file took over from this one before them. Of the older files it has only a few, such as namesakes.
         """
         is_limited_by_name = self._run.name != ""
         if is_limited_by_name and self._previous_run:

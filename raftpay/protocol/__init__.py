@@ -322,6 +322,7 @@ class Operations:
     )
     admit_writes = Write(Request, WriteReply, Role.ADMIN, "Lets gateways write again after a loss.", look_at=None)
     end_synchronous_backup = Write(Request, WriteReply, Role.ADMIN, "Makes the backup asynchronous.", look_at=None)
+    # This changes nothing in the ledger. As a Write, it is sent to the leader.
     wait_for_backup = Write(
         Request,
         int,
@@ -365,6 +366,7 @@ class Operations:
         "Sends the lineage that the client knows, and returns that of this ledger. If they differ, writes on this "
         "connection are refused (`restored`).",
     )
+    # "That right" is the extra right `relay` in the access list. The reader role alone stores nothing in the log.
     report_relay = Write(
         RelayRequest, RelayReply, Role.READER, "Stores a relay's position, with that right.", look_at=None
     )

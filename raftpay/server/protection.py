@@ -42,7 +42,11 @@ class BackupPort(Protocol):
 
 
 class FencePort(Protocol):
-    """Keeps this cluster from acknowledging payments once another may have taken over (failover/fence.py)."""
+    """Keeps this cluster from acknowledging payments once another may have taken over (failover/fence.py).
+
+    After a start, a node acknowledges nothing until it has made two checks of the backup target: that it names no
+    successor, and that the log in it matches this node's. A leader then keeps polling the target for a successor.
+    """
 
     @property
     def is_over(self) -> bool:
@@ -54,22 +58,25 @@ class FencePort(Protocol):
 
     @property
     def has_looked(self) -> bool:
-        """Whether this node has checked the backup target for a takeover by another cluster since it started."""
+        """Whether this node has made the first of the two checks since it started, whatever it found."""
 
     @property
     def has_seen_target(self) -> bool:
-        """Whether this node has checked the backup target for a takeover and for a foreign log, as a leader must."""
+        """Whether it has also found that the logs match. A test copy or a ledger that is not open needs no checks."""
 
     @property
     def is_fenced(self) -> bool:
-        """Whether another cluster has taken over, or could have because this leader's lease has run out."""
+        """Whether this leader must not even answer reads.
+
+        That is so once another cluster has taken over. With a lease, it is so whenever `may_acknowledge` is false.
+        """
 
     @property
     def lease(self) -> ClusterLease | None:
         """The cluster's lease from the backup target, or None if this ledger needs no lease."""
 
     def may_acknowledge(self) -> bool:
-        """Return False once another cluster may have taken over the ledger."""
+        """Return whether both checks have passed, and the polls since then still allow acknowledging a write."""
 
     @property
     def refusal(self) -> str:

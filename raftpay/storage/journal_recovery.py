@@ -3,8 +3,9 @@
 A *torn tail* is the end of a write that a power failure has interrupted. The *fault* is the first entry that is missing
 or wrong. The *superblock* is the journal's file of metadata, and its *mirror* is a copy outside the journal's folder.
 
-1. If the fault is known to have been synced, the journal is corrupt, and none of its entries is changed. That can be
-   known from the superblock, from any record before the fault, or from any valid record header after it.
+1. If the fault is known to have been synced, the journal is corrupt, and none of its entries is changed. The superblock
+   says how far the journal was synced, and each record's header says how far it was when that record was written. The
+   highest of these indexes counts, even if it is in a valid header after the fault.
 2. Otherwise, if some sector of the fault ends in zeros, it is a torn tail. It is erased durably, with everything after
    it. But the journal is corrupt if no power failure explains the fault:
    - all its sectors were written; or
@@ -19,7 +20,8 @@ or wrong. The *superblock* is the journal's file of metadata, and its *mirror* i
 For example, entry 8 has a wrong crc and ends in zeros. If the journal is known to be synced only up to entry 7, entry 8
 is a torn tail and is erased. If it is known to be synced up to entry 8 or further, opening raises CorruptionError.
 
-No entry is acknowledged before the superblock's mirror durably records it, so a torn tail has no acknowledged entry.
+A torn tail has no acknowledged entry. An entry is acknowledged only after a sync has durably recorded in the mirror
+that the journal reaches that far (journal.py). `superblock.current` includes what the mirror says, so rule 1 applies.
 """
 
 from collections.abc import Sequence

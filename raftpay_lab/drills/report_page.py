@@ -3,6 +3,9 @@
 runner.py calls `render_page`, which fills the template page.html. Each drill fills only some fields of `DrillReport`
 (report.py), and the page shows the tables for those. RTO is the time without payments, and RPO is the age of the oldest
 payment that was lost.
+
+In the drill `zones`, the cluster spans a *main* zone, which has the leader, a *near* zone and a *far* one. The *store*
+is the backup target, and it is *away* if it is unreachable during a fault too.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

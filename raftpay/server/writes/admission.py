@@ -75,10 +75,10 @@ class Admission:
             ScopeCheck(replica.ledger),
             Quotas(config.limits, replica.ledger),
             self.history_gate,
-            # A request whose weight is at most `small_events_max` counts as small, and is not read ahead.
+            # A request's weight is roughly its number of events. Up to `small_events_max`, it is not read ahead.
             ReadAhead(replica.ledger, replica.archive, config.limits, priority, small_events_max=small_events_max),
         )
-        # The scheduler has each connection's queue. Queries have their own, so that no write waits behind them.
+        # The scheduler has each connection's queue. Queries use other schedulers, so no write waits behind them.
         self._scheduler = QueryScheduler(self._raft.options.name, self._run_job, priority)
         # The writes in those queues, the oldest first. The values mean nothing.
         self._waiting: dict[QueuedWrite, None] = {}
@@ -116,7 +116,8 @@ class Admission:
         write.arrived_s = self._loop.time()
         self._waiting[write] = None
         needs_scope_check = bool(write.prefix)
-        # To the scheduler, work is heavy if it may load more than LIGHT_ROWS_MAX rows.
+        # The scheduler runs only a few of a caller's heavy checks at once, which are those that may load many rows. A
+        # scope check may load a row for each event. Reading ahead is not counted here: it has a limit of its own.
         is_heavy = needs_scope_check and write.request.event_count > LIGHT_ROWS_MAX
         scheduler.add(call, self._admit(write, stages), is_heavy=is_heavy)
 

@@ -44,6 +44,7 @@ class CheckedProcess(Protocol):
     hard_state: HardStateFile
     snapshots: SnapshotStore
     raft: RaftNode
+    # The next three are what `check_iteration` last saw: the commit index, the role, and the tuple that it returns.
     commit_seen: int
     role_seen: str
     state_seen: tuple[RaftRole, int, int, int] | None
@@ -369,6 +370,7 @@ class RaftInvariants:
         """
         raft = process.raft
         self.incarnations[process.name] = process.hard_state.incarnation
+        # These are the peers that this node has found to have committed other entries than its own at the same index.
         if raft._engine.forks.peers:
             raise self.trace.violated("the log does not fork", raft.fork)
         state = raft.watched_state
