@@ -96,7 +96,7 @@ class ForkedInvariants(RaftInvariants):
     def _ignore(self, *_, **__):
         pass
 
-    appended = cutting = sending = _check_found = _check_members = _elected = _ignore
+    appended = cutting = sending = _check_found = _check_members = _check_new_leader = _ignore
 
     def check_iteration(self, process):
         process.role_seen = process.raft.role
