@@ -12,6 +12,8 @@ once would block the node for too long.
 
 A *row* is a transfer, the expiry of a hold, or a note of another event. A *block* has a few thousand consecutive rows,
 and the *failed ids*: the ids of the transfers that were refused meanwhile (row.py). A segment consists of whole blocks.
+An account's *history* is the list of its rows that are in memory (tables/account_histories.py).
+
 ledger.py calls `RowWindow.advance` after each command, and `drop_before` once segments are on disk.
 """
 
@@ -77,7 +79,8 @@ class SegmentBoundary(Struct, frozen=True):
     failed: int
     accounts: int
     time: int
-    # A view of the accounts at this point. If the boundary was loaded from a snapshot, only its balances are right.
+    # The accounts as they were at this point. Read only their balances. The view also has values such as limits and
+    # metadata, but loading a snapshot rebuilds only the balances of an earlier point, by applying the rows again.
     balances: AccountsView
 
 

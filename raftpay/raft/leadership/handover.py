@@ -153,12 +153,14 @@ class Handover:
                 self._cooldown_end_s[reason] = now_s + policy.every_s
                 self._task = asyncio.create_task(self._attempt(reason, successors, view.complaint))
                 break
-        # A complaint counts for one tick. By `applied_before`, the next tick sees whether anything was applied since.
+        # A complaint is the server's report that this leader cannot serve (`RaftNode.request_handover`), for example
+        # because its disk is full. It counts for one tick, so only a new report can cause another handover.
         view.complaint = None
+        # At the next tick, the reason `stuck` compares with this index to see whether anything was applied meanwhile.
         view.applied_before = self._engine.applied_index
 
     async def _attempt(self, reason: Reason, successors: list[str], complaint: str | None) -> None:
-        """Try one handover for this reason, and log it. `complaint` is the server's text for `cannot_serve`."""
+        """Try one handover for this reason, and log it. `complaint` is the server's report, if it made one."""
         engine = self._engine
         policy = REASONS[reason]
         slowness = self.view.survey.slowness(engine.options.name)
@@ -177,10 +179,12 @@ class Handover:
             return True
 
         if reason is not_preferred:
-            # The pings spread this time, so that no later leader asks a preferred one again too soon.
+            # This node's health reports tell its peers this time. So whichever node leads next knows that a preferred
+            # leader was just asked, and does not ask one again too soon.
             self._health.asked_preferred_at_s = self._now()
         elif reason is unreached:
-            # This starts a cooldown. Otherwise this node could get leadership back merely for being a preferred leader.
+            # Clients reach only the followers, so this node should avoid leading for a while, as after stepping aside.
+            # Otherwise it could get leadership back merely for being a preferred leader.
             self._health.step_aside.record_step_aside(self._now())
         with contextlib.suppress(LeadershipLostError):  # Raised if this node stops during the handover.
             if reason is unhealthy:
