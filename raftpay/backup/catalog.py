@@ -54,9 +54,9 @@ _UNCHAINED_NAME: Final = re.compile(f"{_NUMBER}-{_NUMBER}-{_NUMBER}-[0-9a-f]{{64
 _LOOK_BACK_MIN: Final = 64
 # A pass over the whole log keeps this many blocks in memory. A year of backups can have sixty million.
 _BLOCKS_AT_ONCE: Final = 10_000
-# Every format 1 block has fewer entries than this, so a search for an entry's block need not start further back.
+# A node that shipped its log in format 1 put fewer entries than this into one block.
 _OVERLAP_MAX: Final = 65_536
-# Every block has fewer entries than this, so a search for an entry's block need not go on any further.
+# No block of either format, whoever wrote it, has this many entries. So no search for a block needs to go further.
 _BLOCK_ENTRIES_MAX: Final = 1 << 20
 # The search for a folder's oldest block goes back this many entries at a time.
 _STEP_ENTRIES: Final = 100_000
@@ -191,6 +191,8 @@ class BackupLog:
         if is_gapless and is_chained:
             return chained_blocks
         # Names of format 1 sort by first entry, so the search for a block that contains `index` must begin earlier.
+        # If format 2 leaves a gap, a block of format 1 may be the only copy of an entry, so allow for the longest block
+        # there can be. Otherwise allow only for the longest that a node has shipped.
         nearby = self._unchained_around(index, _OVERLAP_MAX if is_gapless else _BLOCK_ENTRIES_MAX)
         unchained_blocks = (block for block in nearby if block.last >= index)
         return sort_blocks([*chained_blocks, *islice(unchained_blocks, limit)])

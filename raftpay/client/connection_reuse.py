@@ -242,7 +242,8 @@ class _SharingRouter(Router):
         self._last_hint: str | None = None
 
     def record_leader(self, address: str) -> None:
-        # A follower answers queries too, so success at the hinted node must not replace a newer hint.
+        # Share only an address that this router has found by itself. For example, it takes the hint n1, and another
+        # client then finds that n2 leads. n1 still answers a query as a follower, and that must not replace n2.
         if address != self._last_hint:
             self._shared.leader = self._last_hint = address
         super().record_leader(address)

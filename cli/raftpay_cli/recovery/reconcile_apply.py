@@ -102,7 +102,9 @@ class _Replayer:
         # cursor is "" if the ledger is not open yet.
         self.status = client.status()
         self._feed_end = client.changes_page("end").cursor if self.status.epoch.is_open else ""
-        # Watch for changes that others make from now on. "@TIME" is the cursor for a point in time.
+        # Watch for decisions that others make from now on, so that the replay does not undo them. For example, a lost
+        # unfreeze must not be replayed after an operator has frozen that account again. `replay_plan` asks
+        # `try_approve` before each batch, and plans again if it declines. "@TIME" is the cursor for a point in time.
         cursor = self._feed_end or f"@{self.status.ledger_time}"
         self._newer_decisions = NewerDecisions(client, cursor, partial(compared.read_skips, client))
 
@@ -146,6 +148,7 @@ class _Replayer:
             raise
 
     def _make_plan(self) -> Iterator[PlanItem]:
+        # Also leave out what other runs have skipped with --remember. That list may have changed since the last plan.
         choices = replace(self._choices, skipped_before=self._newer_decisions.skips_for_plan())
         return all_missing(self._old.ledger, self._old.replica.archive, self._client, choices)
 

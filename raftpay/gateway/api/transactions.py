@@ -79,6 +79,8 @@ async def _view_of_outcome(call: ApiCall, sent: Transaction, outcome: Transactio
         refused_at = {"legs": outcome.leg, "conditions": outcome.condition}
         error.problem.field = next((f"{name}[{index}]" for name, index in refused_at.items() if index is not None), "")
         raise
+    # The node's reply normally saves a lookup. It has the stored record or, for a new transaction whose legs have no
+    # flags, enough to build the record from `sent`. If it has neither, `returned` is None.
     returned = returned_transaction(sent, outcome)
     view = TransactionView.of(*returned or await read_back(call, call.client.lookup_transactions, sent.id))
     for leg in view.legs:
@@ -136,8 +138,8 @@ async def post_transaction(call: ApiCall, key: str, body: Capture) -> Transactio
     day = body.value_date or None
     forced = "forced" in body.flags
     outcome = await call.client.post_transaction(key, call.id, body.metadata or None, value_date=day, forced=forced)
-    # `Transaction(key)` needs no legs, here and for a void. The sent legs are used for the reply only if they have no
-    # flags. For any others, the node returns the whole record or it is looked up.
+    # `Transaction(key)` needs no legs, here and for a void. The legs of a post or a void have flags, so
+    # `_view_of_outcome` never builds their record from what was sent, and uses only the id.
     return await _view_of_outcome(call, Transaction(key), outcome)
 
 

@@ -181,7 +181,9 @@ class ProgressChecker:
             return
         self._pass_time(self._now_s() + FALLING_BEHIND_S, lambda: False)
         if not self._has_follower_with_backlog():
-            cure()  # The client has waited for the slow node's events, so that node has kept up and may be elected.
+            # If the client reads its events from the slow follower, it pays only as fast as that node applies. The node
+            # then has no backlog and may rightly be elected, so restore its speed before demanding a quick payment.
+            cure()
         self.injector.remove_leader(how)
         self._demand_payment(SUCCESSION_S)
         cure()
@@ -202,6 +204,7 @@ class ProgressChecker:
         """Demand a calm period in time (rule 2): no election, and no failed or slow request in any of `series`."""
         invariants = self._cluster.world.invariants
         began_s = self._now_s()
+        # With a slow backup target each request may take longer, and the calm period grows by twice that allowance.
         calm_s = CALM_S + 2 * (self._payments.prompt_s - PROMPT_S)
 
         def calm_since_s() -> float:
@@ -224,7 +227,11 @@ class ProgressChecker:
     # ---- the client's requests
 
     async def _pay(self) -> None:
-        """Make a payment whose id comes after all ids in the history, and wait for its event."""
+        """Make a payment, and wait for its event.
+
+        Its id begins with "~", and so sorts after the workload's ids. It is then outside the id range of each segment
+        that a node lacks, and the check for a duplicate does not have to wait for such a segment.
+        """
         client = self._program.client
         if self._cursor is None:
             await client.create_accounts([Account(_FROM, "EUR"), Account(_TO, "EUR")], deadline_s=_DEADLINE_S)

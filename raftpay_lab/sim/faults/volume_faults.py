@@ -85,8 +85,8 @@ class VolumeFaults:
             # Remounting loses what the node stored on its temporary disk. Do it only if a majority stays intact.
             if member.disk is stand_in and self._is_sound(member) and self._membership_changer.may_lose(member.name):
                 self._put_in(member, volume)
-                # The node does not count as intact until it knows a leader again, because a leader may still get a
-                # handshake that announces the empty disk.
+                # A paused leader may have yet to read the handshake that the node sent from its empty disk, and would
+                # then stop counting it as a voter. So `may_lose` treats the node as lost until it knows a leader again.
                 self._membership_changer.remounted.add(member.name)
 
         return mount
@@ -179,7 +179,8 @@ class VolumeFaults:
     def _look(self, member: SimNode, knowing: SimNode, end_s: float, *, is_killed: bool) -> None:
         """Wait until `member` learns that its disk is an old copy, and so takes a new incarnation (random id).
 
-        With `is_killed`, then kill `knowing`, the node that told it.
+        `knowing` is the peer that can tell it so. With `is_killed`, that peer is killed once `member` has learnt it, so
+        the cluster must go on without what the peer knew only in memory.
         """
         process = member.process
         if process is not None and process.is_open and process.hard_state.incarnation != process.first_incarnation:
@@ -187,7 +188,8 @@ class VolumeFaults:
             if is_killed:
                 knowing.end(why="killed, it had noticed an older copy")
         elif self._schedule.now_s > end_s and knowing.role != "leader":
-            # Not a violation: a leader that did not know the copy was old may have sent the missing entries first.
+            # Not a violation: `knowing` does not lead, and the leader may not know that the copy is old. It can then
+            # send the missing entries before `knowing` has a connection to `member`, which leaves nothing to notice.
             self.is_busy = False
         elif self._schedule.now_s > end_s and _has_removed(knowing, member.name):
             # Not a violation: the members refuse a removed node's connections, so none of them can tell it.
