@@ -81,9 +81,10 @@ class ExportSource:
         self.lineage = epoch.lineage
         self.first_bootstrap_id = own_id
         self.is_copy = epoch.is_copy
-        # Whether this ledger has really taken over from the one it was restored from. A copy has not, and neither has a
-        # restored ledger that was never opened for payments, since it may still be abandoned.
-        # A restore names its lineage after the new cluster. A standby keeps its primary's, and so counts too.
+        # A ledger may continue its ancestors' exports if it takes payments, or did until a successor closed it. So may
+        # a standby, which has its primary's history. A test copy may not, nor may a restored ledger that was never
+        # opened, since it may still be abandoned. The lineage tells a standby from such a restore: a restore makes the
+        # new cluster's bootstrap id its lineage, whereas a standby keeps its primary's.
         has_taken_over = epoch.is_open or epoch.successor != 0 or epoch.lineage != own_id
         is_successor = has_taken_over and not epoch.is_copy
         # The branches of the history whose exports this source may continue: its own, and any it took over from.
@@ -172,7 +173,8 @@ def _apply_committed(replica: StoredReplica, leader: NodeStatus | None) -> int:
 def _warning_for(replica: StoredReplica, leader: NodeStatus | None, index: int) -> str:
     """Return a warning if the source, applied up to entry `index`, may lack recent transfers, or else ""."""
     epoch = replica.machine.epoch
-    # Warn if this ledger gets no new payments: another cluster has taken over from it, or it is a standby.
+    # Warn if this ledger gets no new payments: another cluster has taken over from it, or it is a standby. A standby
+    # is not open and has its primary's lineage. A restore that is not open yet has its own bootstrap id as its lineage.
     if epoch.successor or not (epoch.is_open or epoch.lineage == _bootstrap_id_of(replica)):
         return not_live_warning(LedgerState.CLOSED if epoch.successor else LedgerState.STANDBY)
     if leader is not None and (warning := staleness_warning(leader)):

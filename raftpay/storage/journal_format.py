@@ -239,7 +239,9 @@ class SuperblockSlot(msgspec.Struct, frozen=True, gc=False):
     truncate_offset: int  # The byte offset in `truncate_segment` from which that segment is being erased.
     committed_index: int = 0  # All entries up to this index are committed. It may lag far behind.
     synced_term: int = 0  # The term of the entry at `synced_index`, or 0 from a release up to 0.6.0.
-    vote_progress: int = 0  # Twice the node's term, plus 1 after a vote in that term. It may lag.
+    # Twice the node's term, plus 1 after a vote in that term. It may lag behind the hard state file, which stores the
+    # term and the vote. If it is ahead instead, a start knows that the hard state file is outdated.
+    vote_progress: int = 0
 
     @property
     def recency(self) -> tuple[int, ...]:
