@@ -110,6 +110,7 @@ class RecoveryPlan(Struct, frozen=True, kw_only=True):
         seen = {disk.node for disk in self.disks}
         unseen = set[str]()
         for disk in self.disks:
+            # `forked` names the members whose logs this disk's node had found to have forked from its own.
             if seen.isdisjoint(disk.forked):
                 unseen.update(disk.forked)
         return sorted(unseen)
@@ -239,7 +240,10 @@ def check_backups(plan: RecoveryPlan, targets: Sequence[str | None], identity: P
 
 
 def _warning_if_not_live(epoch: Epoch) -> str:
-    """Return a warning if the disks belong to a replaced cluster or to one that never opened, or else ""."""
+    """Return a warning if the disks belong to a replaced cluster or to one that never opened, or else "".
+
+    A test copy gets no warning, because its payments are not real.
+    """
     if epoch.is_open or epoch.is_copy:
         return ""
     if epoch.successor:
@@ -303,8 +307,10 @@ def _planned_ledger(plan: RecoveryPlan, sizes: WindowSizes, identity: Path | Non
     with rebuilding as state:
         if state.ledger.state_digest() != plan.digest:
             raise _disks_changed_error()
-        # Readers of the change feed may have followed another side of a fork. Without that side's disks it is unknown
-        # where the fork began, so they must rewind to the start of the lineage.
+        # Readers of the change feed may have seen events that the recovered ledger lacks, and must then rewind. The new
+        # epoch records where to: the end of the events that are known to be committed, or the point at which the sides
+        # of a fork part, whichever is earlier. Without the other side's disks that point is unknown, so the start of
+        # the lineage takes its place.
         shared_end = lineage_start(state) if plan.unseen_side else plan.shared_end
         ends = [end for end in (state.committed_end, shared_end) if end is not None]
         run_steps(state.replica.archive.finish())
@@ -315,6 +321,7 @@ def _planned_ledger(plan: RecoveryPlan, sizes: WindowSizes, identity: Path | Non
             source = url, keys.reading_file()
         yield dataclasses.replace(
             state,
+            # After a rollback the plan's time can be the earlier one, because the plan has compared all sides.
             complete_until=min(state.complete_until, plan.complete_until),
             committed_end=min(ends, default=None),
             history_source=source,

@@ -126,10 +126,12 @@ class CompiledReplies:
             self._disk_reads -= misses.count
 
     def _add_misses(self, query: AccountRead) -> bool:
-        """Ask the disk for the pages that a later `query` needs, as part of the current wait (`PageWait.add`).
+        """Ask the disk for the pages that a queued `query` needs, as part of the current wait (`PageWait.add`).
 
-        The query is attempted only for its misses, and its result is thrown away. Return whether it may need more
-        pages.
+        When one query has to wait, the scheduler (server/load/query_scheduler.py) calls this for those queued behind
+        it, so that the disk reads for all of them at once. `query` is attempted only for its misses, and its result is
+        thrown away. Return whether the scheduler should offer it again at the next wait: it has missed a page, which
+        may lead to further pages, or this wait had no room left for it.
         """
         cache = self._replier.cache
         misses = cache.misses

@@ -110,7 +110,7 @@ class SummaryFiles:
         self._unwritten: set[int] = set()
         # The descriptions of the files that `covering` has returned, by the number of their last segment.
         self._described: dict[int, StateFile] = {}
-        # True after a failure, until `retry_deferred` is called.
+        # True once `work` has failed or could not begin, until the archive seals a segment and calls `retry_deferred`.
         self._is_deferred = False
 
     def _span(self, number: int) -> range:
@@ -126,7 +126,8 @@ class SummaryFiles:
     def load(self, names: Iterable[str], segments: int, is_missing: Callable[[int], bool]) -> None:
         """Read the summaries of the first `segments` segments from the files among `names`. Skip damaged files.
 
-        Missing segments get their own files when they arrive.
+        A segment without a file is left to `work`, unless `is_missing` says that the node has not fetched it yet: it
+        then gets its file when it arrives. Any file that is needed here and does not load is left to `work` too.
         """
         numbers = {number_in(name) for name in names if name.endswith(SUMMARY_SUFFIX)}
         unwritten = {number for number in set(range(segments)) - numbers if not is_missing(number)}
@@ -209,7 +210,7 @@ class SummaryFiles:
 
         Raises DiskFullError, and CorruptionError for a corrupt segment. Then `has_work` is false for the time being.
         """
-        # This stays set unless the end is reached, so that a failure is not retried at once.
+        # This stays set after an exception and after the early return, so that the sealer does not try again at once.
         self._is_deferred = True
         oldest = min(self._unwritten, default=segments)
         if oldest >= segments:

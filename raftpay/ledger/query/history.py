@@ -151,9 +151,10 @@ class OldRows:
     # are none.
     refunds: dict[int, TargetTotals | None] = field(default_factory=dict)
     refunds_end: int = 0
-    # By row number, how much of the row's refunds was itself reversed. `refund_changes` is the value that
-    # `ReversedAmounts.reversed_refund_changes` had before this was read, which shows whether it is outdated.
+    # By row number, how much of the row's refunds was itself reversed.
     reversed_refunds: dict[int, int] = field(default_factory=dict)
+    # The ledger counts every change to such an amount, and this is the count from before `reversed_refunds` was read.
+    # If the count has moved on since, those amounts may be outdated, and `keep_rows` does not cache them.
     refund_changes: int = 0
 
 
@@ -277,6 +278,7 @@ class RowHistory:
         amounts = transfers.reversed_amounts
         if self._prefetched or transfers.prefetched or transfers.prefetched_newest:
             self._clear_prefetched()
+        # If the cache of reversed refunds is full, evict the rows that have left memory, except the kept ones.
         amounts.trim_reversed_refunds(transfers.firsts[0], self._kept_totals)
         if (old := (yield from self.old_rows(named))) is None:
             return
@@ -317,6 +319,7 @@ class RowHistory:
         left memory, because it may have been continued in rows that are only on disk.
         """
         transfers = self._tables.transfers
+        # `newest` has the last row of each adjusted or partly captured hold, while that row is in memory.
         row = transfers.newest.get(target_id)
         if row is None and (row := transfers.rows.get(target_id)) is None:
             return False
@@ -455,7 +458,8 @@ class RowHistory:
         """Return the row with each id, or None for an id that is unknown when this generator finishes."""
         transfers = self._tables.transfers
         older: dict[str, LedgerRow | FailedId] = {}
-        # Counts the times that rows have left memory. If that has never happened, the disk is not searched.
+        # Rows leave memory when a block is dropped, and when holds that had outlived their block are removed after they
+        # have ended (`shrinks`). This counts both. If neither has ever happened, the disk is not searched.
         evictions = 0
         while evictions < transfers.dropped_blocks + transfers.retained.shrinks:
             # More rows may leave memory while the disk is being read. If any do, the loop searches again.
@@ -519,6 +523,8 @@ class RowHistory:
             unknown = [id_ for id_ in unknown if id_ not in sealed]
         if unknown:
             sealed.update((yield from self._sealed.find(unknown)))
+        # The disk can be ahead of the ledger: a restarted node applies its log again, and has sealed some of the
+        # resulting rows before. It must not find those, or it would take a new transfer for a duplicate.
         return {id_: found for id_, found in sealed.items() if _is_before(found, oldest_block)}
 
     # Queries by row number.

@@ -47,6 +47,8 @@ Item = TypeVar("Item")
 class BoundaryHead(Struct, frozen=True, array_like=True):
     """A SegmentBoundary as the snapshot stores it, without its balances."""
 
+    # A boundary is where one segment of history ends and the next begins. The first five fields count the segments,
+    # blocks, rows, failed ids and accounts before it.
     number: int
     block: int
     row: int
@@ -59,15 +61,18 @@ class LedgerHead(Struct, frozen=True, array_like=True):
     """The first message of a ledger snapshot, with its counts and totals. `version` must stay the first field."""
 
     version: int
-    # The value of `WindowSizes.replicated`. Before snapshot version 3, it lacks its last item, `first_number`.
+    # The sizes that all nodes must share (`WindowSizes.replicated`): at how many rows and failed ids a block ends, at
+    # how many a segment ends, and the number of the first row. Before snapshot version 3, the last item is absent.
     sizes: tuple[int, ...]
     time: int
     # The sum of all amounts ever transferred, as decimal text because it has no upper bound.
     volume: str
-    # These four fields are the attributes of RowStore with the same names.
+    # The timestamps of the last transfer and the last expiry.
     last_timestamp: int
     last_expiry_at: int
+    # True once a transfer was imported with a timestamp before an existing expiry, so the rows' times do not ascend.
     is_out_of_order: bool
+    # How many expiries and how many accounts the ledger has, in memory or on disk.
     expiries: int
     accounts: int
     # `movements` is the number that the next row will get, and `failed` the number of the next refused id.
@@ -236,8 +241,8 @@ class FilesPart(Struct, frozen=True, array_like=True, tag=17):
     # The change files, by serial number.
     changes: dict[int, TableRef]
     holds: list[HoldsFile]
-    # The value of `RowWindow.measured`: up to which account number the metadata of the newest segment's accounts has
-    # been measured, and its size in bytes.
+    # The metadata of new accounts counts towards the size at which a segment ends. This is the account number up to
+    # which it has been added up for the current segment, and the sum in bytes. Adding it up again would read the files.
     measured: tuple[int, int]
 
 

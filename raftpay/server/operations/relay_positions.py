@@ -98,12 +98,16 @@ class RelayTable:
     def _is_from_lost_cluster(self, record: RelayRecord) -> bool:
         """Return whether this relay lease is from a synchronously backed-up cluster that a failover has replaced.
 
-        A relay stops with its cluster's lease, which the successor has waited for, so another relay may start at once.
+        Besides the relay's lease on its endpoint, there is the old cluster's lease on the backup target. A relay stops
+        sending before that one ends, and the successor waits for its end before it opens. So the old relay is silent by
+        now, and another may start at once, without waiting for LEASE_S.
         """
         epoch = self._machine.epoch
         origin = epoch.origin
         # A planned switchover names its successor in the old cluster's log, and a failover does not.
         has_failed_over = epoch.is_open and origin is not None and not origin.successor
+        # `epoch.time` is the time up to which this ledger was restored, so a record that is no later is the old
+        # cluster's. The setting MODE_KEY marks a synchronous backup, and is restored with the rest of the ledger.
         return has_failed_over and record.time <= epoch.time and MODE_KEY in self._ledger.settings
 
     def records(self) -> dict[str, RelayRecord]:

@@ -43,8 +43,8 @@ class MembershipChanger:
         # The pending requests to add a node, each with the leader that was asked. They are tracked here because a
         # stalled leader may not have put the change into its log yet.
         self._adding: list[tuple[str, SimNode, SimProcess]] = []
-        # Nodes that have just got their own disk back after running on an empty one. They do not count as intact yet,
-        # because a leader may still receive a handshake that announces the empty disk.
+        # Nodes that have just got their own disk back after running on an empty one. They do not count as intact until
+        # they know a leader again, because a leader may still receive a handshake that announces the empty disk.
         self.remounted: set[str] = set()
         # These count the membership changes that were acknowledged.
         self.added = self.removed = 0
@@ -54,7 +54,11 @@ class MembershipChanger:
         return self._keeps_majority({name}, lambda members: len(voters(members)))
 
     def may_do_without(self, names: set[str]) -> bool:
-        """Return whether the nodes other than `names` remain a majority, even if all learners become voters."""
+        """Return whether the nodes other than `names` remain a majority, even if all learners become voters.
+
+        lasting_faults.py asks this before it impairs nodes for a long time. A learner that is promoted meanwhile can
+        raise the size of a majority, so this is stricter than `may_lose`, which counts only the voters.
+        """
         return self._keeps_majority(
             names, lambda members: sum(_may_come_to_vote(member) for member in members.values())
         )
@@ -159,6 +163,8 @@ class MembershipChanger:
     def _retire(self, name: str) -> None:
         """Shut down and wipe a removed node as its operator would, unless the node has been added again meanwhile."""
         leader = leader_of(self._members)
+        # Wait while a request to add this node again is pending. A request counts only while the process that got it
+        # still runs, because a leader that has crashed since can no longer put it into its log.
         is_asked_for = any(
             name == added_name and asked_leader.process is process for added_name, asked_leader, process in self._adding
         )
