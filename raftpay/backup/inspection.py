@@ -75,7 +75,9 @@ def inspect(
 def _is_expiring(history: BackupHistory, successor: BackupHistory | None) -> bool:
     """Return whether this looks like the backup of a replaced cluster that expiry is removing as a whole.
 
-    Expiry keeps a single saved state of such a backup until everything else is gone.
+    Expiry keeps a single saved state of such a backup until everything else is gone. It removes a backup as a whole
+    once that is older than the retention period, which counts back from the last successor's newest backup. The period
+    is not known here, so this assumes the shortest one, which is a day.
     """
     return successor is not None and len(history.states) == 1 and history.last_ns < successor.last_ns - _DAY_NS
 

@@ -109,8 +109,9 @@ class Takeover:
         cluster_id = self._target.cluster_id
         epoch = self._machine.epoch
         record = SuccessorRecord(backups.store, cluster_id, epoch.origin_id)
-        # A synchronous backup leaves a marker that names its *place*, a hash of the target's location. The marker must
-        # name this target, because a copy of the target may lack acknowledged entries.
+        # When the old cluster made its backup synchronous, it recorded the Raft term in its ledger. It also left a
+        # marker in the target, named after that term and the *place*, a hash of the target's location. A copy of the
+        # target has the marker too, but may lack acknowledged entries. So the marker must name this very place.
         place = record.successor_place(self._target.config.target)
         if not record.promises().is_synchronous(self._machine.origin_synchronous_term, place):
             return False
@@ -213,10 +214,12 @@ class Takeover:
         """Record the bootstrap id `own_id` as successor. Return the chain of successors, and the lease to wait out."""
         backups = self._target.open()
         cluster_id = self._target.cluster_id
-        # Listings prove an absence only in folders with end markers, which earlier releases did not write.
+        # A bucket's listing can end early. It is known to be complete if it shows the folder's *end marker*, an empty
+        # object that sorts last. Earlier releases wrote none, so add them before relying on what a listing lacks.
         backups.mark_ends(cluster_id, predecessor, own_id)
         SuccessorRecord(backups.store, cluster_id, predecessor).claim(own_id)
-        # With `is_confirmed`, a listing must agree with the read that the last cluster has no successor.
+        # Only the first claim is stored, so read the chain again to see who has won. With `is_confirmed`, a cluster
+        # counts as the last one only if neither a read of its successor record nor a listing of its folder finds one.
         chain = successor_chain(backups.store, cluster_id, self._machine.epoch.origin_id, is_confirmed=True)
         leases_s = []
         for other in chain:

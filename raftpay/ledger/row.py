@@ -1,7 +1,9 @@
 """The ledger's rows, and the column-oriented blocks that store them in memory.
 
 A row is a transfer, the expiry of a hold, or a *note*, which records an account change or a transaction. Rows are
-numbered over the whole life of the ledger and never change.
+numbered over the whole life of the ledger and never change. So a hold that is *changed*, by an ADJUST or by a capture
+that keeps the rest, is ended, and a new row reserves the rest (system_rows.py). For example, capturing 30 of a hold of
+100 in that way adds a post of 30 and a hold of 70.
 
 Each field of `LedgerRow` declares its column once. Blocks, snapshots, digests, segments, Parquet files, lookup files
 and the SQL view are all derived from that declaration.
@@ -37,9 +39,10 @@ INT64: Final = "q"
 FIRST_VERSION: Final = 1
 
 _Cells = TypeVar("_Cells", list[str], "array[int]")
-# A reversal stores this in `expires_at` to say that it refunds less than was left to refund. A request to refund
-# the whole rest then does not count as a retry of it. The sum of the payment's refunds usually shows the same, so the
-# mark is set only after one of those refunds was reversed (`_needs_partial_mark` in rules/transfers.py).
+# A reversal stores this in `expires_at` to say that it refunds less than was left to refund. The ledger must know that,
+# because a request with the same id to refund the whole rest is then no retry of it. Usually no mark is needed, because
+# the payment's refunds add up to less than its amount. But say 60 of 100 are refunded, that refund is reversed, and 50
+# are refunded: the sum is 110, although 50 are left. So the mark is set only once a refund of the payment was reversed.
 PARTIAL_REFUND_MARK: Final = 1
 
 

@@ -58,6 +58,8 @@ class PageWait(ReadWait):
 
     __slots__ = ("add",)
 
+    # `add` puts the pages into the list of missed pages that the waiting query has just filled. The compiled reader
+    # (history/quick_replies.py) keeps only one such list at a time, which is why no other query may run in between.
     def __init__(self, steps: Iterator[None], add: Callable[[Any], bool]) -> None:
         super().__init__(steps)
         self.add = add

@@ -121,6 +121,8 @@ def reconcile(
     `mistake_filter` is None if the loss was accidental. `compare_transfers` explains the other arguments. Raises
     ConfigError if a named mistake is not among the differences.
     """
+    # The old ledger's transfers after the ledger time `certain_until` may never have been committed. With `trusts_ids`,
+    # an equal payment under another id is no reason to suspect that a lost one has been made again.
     summary = ReconcileSummary()
     if files is not None:
         files.units |= units_in(old.settings)
@@ -166,7 +168,10 @@ def _revised_units(
 ) -> Iterator[tuple[TransactionRecord | None, list[TransferFinding]]]:
     """Yield each transaction with the findings of its legs, and each other finding alone, with None.
 
-    The findings are revised for mistakes, for whole transactions, and for the order of payments.
+    Three steps may keep a lost transfer out of the files that can be paid at once:
+    1. `mistake_filter` withholds it if it is a mistake that the restore was meant to undo, or depends on one.
+    2. `revise_transaction` makes sure that all legs of a transaction come back, or none does.
+    3. `DecisionOrder` leaves it to the operator if it must stay behind an earlier payment that needs a decision.
     """
     order = DecisionOrder(old)
     for (transaction_id, _), group in groupby(findings, _unit_of):
@@ -290,7 +295,8 @@ class ReportFiles:
             return
         flags = account.flags & ~(LINKED | OPENED_IMPORTED)
         fields = account.id, account.currency, account.code, flags, account.reference, account.overdraft_limit
-        # The 0 is the timestamp. With keywords here, `Account` would warn about an overdraft limit of 0.
+        # The 0 is the timestamp. `Account` warns about a needless overdraft limit of 0 if that is passed by keyword or
+        # as the last positional argument, so all fields are passed by position.
         self._add_to_json(Account(*fields, 0, account.metadata), [account.id])
 
     def _add_to_json(self, event: Event, accounts: Sequence[str]) -> None:

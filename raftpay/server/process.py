@@ -255,8 +255,8 @@ async def _serve(
     ends: list[asyncio.Future[Any]] = [*stops, broken, failed]  # The type is Any because the results differ.
     await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
     failed.cancel()
-    # Check for deleted files first, because they may be the real cause of another error. The check also keeps the node
-    # from restarting without those files.
+    # Check for deleted files first, because they may be the real cause of another error. If the journal is lost, the
+    # check also leaves a marker file, and `check_files_are_back` then refuses each start until the journal is back.
     if (lost_files_error := node.data_watch.look()) is not None:
         if not failure.done():
             node.raft.fail(lost_files_error)

@@ -4,6 +4,10 @@ With a synchronous backup, a payment is acknowledged only once the backup target
 cluster file has `synchronous = true` begins the mode with a log entry, and takes no payments before that. Only an
 admin's request ends the mode. Removing the line from a file does not, so one node's outdated file cannot weaken the
 cluster.
+
+Before it proposes that entry, the leader stores a *marker* in the target: an empty object named after its Raft term and
+the target's location (backup/takeover_records.py). The entry records the same term. From then on, every leader
+acknowledges payments only while its target shows that marker, so none can back them up to another target by mistake.
 """
 
 import asyncio
@@ -88,8 +92,8 @@ class SynchronousBackupOperations:
                 self._mode.begin_problem = str(error)
             else:
                 self._mode.begin_problem = ""
-                # Propose only in the term that the marker names, and only once the whole log is applied. An unapplied
-                # entry may be an earlier attempt.
+                # Propose only in the term that the marker names. Wait until the whole log is applied, because an
+                # unapplied entry may be an earlier attempt to begin the mode.
                 if self._must_begin() and self._raft.term == term and self._raft.applied_index == self._raft.last_index:
                     log_line(logger, logging.INFO, "the backup becomes synchronous")
                     event = begin_event(BY, epoch_number=self._machine.epoch.number, term=term)

@@ -62,7 +62,8 @@ class SeedTally(msgspec.Struct):
                 simulated_s=outcome.simulated_s,
                 counts=outcome.counts,
                 answered_min=outcome.answered,
-                # Besides the planned requests, a run opens the accounts and makes one payment after the faults.
+                # Besides the planned requests, a run opens the accounts and makes one payment after the faults. A run
+                # with a fleet of clients is never counted, because the fleet takes the place of the planned requests.
                 fully_answered=int(not plan.has_fleet and outcome.answered >= plan.requests + 2),
                 recovery_max_s=outcome.recovery_s,
                 faults=hits,

@@ -68,7 +68,9 @@ def cut_off(view: LeaderView) -> list[str]:
 def disputed(view: LeaderView) -> list[str]:
     """The members' ledgers differ, and none has a majority.
 
-    The voters then lead in turn. Only a leader with an intact ledger can refill an empty member, and so get a majority.
+    Say n1 and n2 disagree, and n3 returns with an empty disk. Only the node with the intact ledger can refill n3, and
+    so get a majority, because n3 refuses the snapshot of a corrupt ledger. Nobody knows which node that is, so the
+    voters lead in turn.
     """
     return view.engine.membership.other_voters if view.engine.cross_checks.divergence.dispute else []
 
@@ -83,6 +85,7 @@ def lacks_history(view: LeaderView) -> list[str]:
     """The leader lacks some of the sealed history, and a peer has all of it."""
     engine = view.engine
     history = engine.membership.history
+    # While the members' ledgers differ, `disputed` applies instead, which gives each leader time to refill a member.
     if not history.is_partial or engine.cross_checks.divergence.dispute:
         return []
     complete = history.complete_among(engine.membership.other_voters)

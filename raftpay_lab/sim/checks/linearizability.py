@@ -76,6 +76,8 @@ class SpanningAnswer:
         self._are_other_fields_matched |= (
             _without_statuses(msgspec.msgpack.decode(answer), set()) == self._without_status_fields
         )
+        # A lookup by id fills in the _STATUS fields, but a listing only `pending_status`. The answer may be of either
+        # kind, so both forms of each transfer are accepted.
         for record in filter(None, ledger.lookup_transfers(sorted(id_ for id_, _ in self._unmatched_statuses))):
             listed = ledger.query_transfers(TransferQuery(time_from=record.timestamp, time_to=record.timestamp)).items
             self._unmatched_statuses -= {
@@ -219,6 +221,7 @@ class RequestHistory:
                 "linearizability",
                 f"{request} came when time {request.floor} had been answered, and is of time {request.time}",
             )
+        # A read that may be stale is not promised to be linearizable, so its answer does not raise the floor.
         if request.time > self.floor and (isinstance(request, Attempt) or not request.is_local):
             self.floor = request.time
             self._floors.append((self._trace.now_s(), self.floor))
@@ -372,8 +375,9 @@ def _recompute_answer(ledger: Ledger, query: RecordedQuery, epoch: Epoch) -> byt
     lineage = epoch.lineage
     if query.operation in (Operations.changes, Operations.packed_changes):
         page = Operations.changes.reply_decoder.decode(_decode_response(query.response).result)
-        # The last argument is the cluster's bootstrap id, which the audit is not given. The sent cursor supplies it if
-        # the epoch has no lineage.
+        # The last argument stands in for the cluster's bootstrap id. While a ledger's lineage is still 0, its change
+        # cursors begin with the first cluster's bootstrap id instead. The audit is not given that id, so it takes it
+        # from the cursor that was sent.
         context = QueryContext(query.index, epoch, epoch.lineage or int(lineage_of(page.cursor), 16))
     answer = _ANSWERS[query.operation](ledger, context, strip_lineage(query.request, lineage))
     reply = with_lineage(run_slices(answer) if isinstance(answer, Generator) else answer, lineage)
