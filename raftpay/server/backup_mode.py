@@ -38,8 +38,8 @@ class BackupMode:
     def _is_switch_pending(self) -> bool:
         """Return whether this open ledger's backup should be synchronous, but is not yet.
 
-        It should if the cluster file says so, or if this cluster has a lease and its predecessor used that mode. The
-        predecessor has then left MODE_KEY in the ledger's settings.
+        It should if the cluster file says so. It also should if the cluster that this one has replaced used that mode,
+        and so left MODE_KEY in the ledger's settings. But the mode needs a lease, so only a cluster with one adopts it.
         """
         if not (self._is_configured_synchronous or (self._has_lease and MODE_KEY in self._ledger.settings)):
             return False
@@ -73,7 +73,8 @@ class BackupMode:
         held_s = self._raft.gate.held_s
         if held_s <= _HELD_S_MAX or self._raft.role != LEADER:
             return False
-        # A leader that is not ready takes no writes anyway, so it reports the stall without adding the usual wait.
+        # Allow for the time that the target usually takes, so that a slow target does not get writes refused. A new
+        # leader that is not ready yet takes no writes anyway, so it reports the stall without that allowance.
         return self._tail is None or not self._raft.is_ready or held_s > _HELD_S_MAX + self._tail.usual_wait_s
 
     @property

@@ -104,7 +104,8 @@ class SalvagedJournal:
         self._salt = 0
         # The last entry that is known to have been synced, according to the superblock or to any record's header.
         self._synced_index = 0
-        # The node's term and vote according to the superblock: twice the term, plus 1 after a vote in that term.
+        # The superblock's copy of the node's term and vote: twice the term, plus 1 after a vote in that term. This
+        # number only rises, so a start can use it to notice that the file with the term and vote is outdated.
         self.vote_progress = 0
         self.committed_index = 0
         # The last synced entry according to the superblock alone. Releases up to 0.6.0 leave its term at 0.
@@ -400,6 +401,7 @@ class SalvagedJournal:
     # ---- writing
 
     def record_vote_progress(self, vote_progress: int) -> None:
+        """Raise the stored `vote_progress` durably. Writing the mirror is enough, because it is read with the rest."""
         with closing(self._open_superblock()) as superblock:
             superblock.store_in_mirror(vote_progress=vote_progress)
 

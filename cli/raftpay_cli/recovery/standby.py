@@ -193,7 +193,11 @@ def disarm(settings: CliSettings) -> int:
 
 
 def _ask_if_synchronous(settings: CliSettings) -> bool:
-    """Return whether the primary's backup is synchronous. Wait until the deadline for a new standby to learn that."""
+    """Return whether the primary's backup is synchronous.
+
+    A standby learns this from an entry of the primary's log, which a new standby may not have copied yet. So while it
+    follows the primary and says no, ask again until the deadline.
+    """
     end_s = time.monotonic() + settings.deadline_s
     try:
         while (
@@ -273,8 +277,9 @@ def _has_taken_over(settings: CliSettings, leader: NodeStatus) -> bool:
     was_restored = epoch.number > 1
     if not epoch.is_open or not was_restored or epoch.is_copy:
         return False
-    # A former standby normally has a section [standby] in its file. One that `standby rejoin` has made may not, and is
-    # recognized by a lineage that differs from its own bootstrap id.
+    # A former standby normally has a section [standby] in its file, but one that `standby rejoin` has made may not.
+    # The lineage is a second sign. A restore names a new lineage after the cluster's own bootstrap id (`founding_id`),
+    # whereas a standby keeps its primary's lineage, unless its takeover may have lost payments.
     has_inherited_lineage = epoch.lineage != leader.founding_id
     return has_inherited_lineage or settings.cluster().standby is not None
 

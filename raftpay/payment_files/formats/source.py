@@ -28,7 +28,8 @@ class LineSource(ABC):
     key_names: Sequence[str] = ()
     # Whether the file is an ISO 20022 message. If so, rejected lines never keep the other lines from being sent.
     is_message = False
-    # This is added to each line number in generated ids. It is 1 for a table without a header, so ids start at 2.
+    # This is added to each line number in generated ids. It is 1 for a table without a header, whose lines then count
+    # as if it had one, so that its first payment is number 2.
     shift = 0
     # Whether release 0.2.0's parser (`legacy_reading`) may read some line differently. Known only after `read`.
     is_read_differently = False
@@ -43,6 +44,7 @@ class LineSource(ABC):
     # The number of totals and notes below the header.
     skipped_count = 0
     # The line numbers of the rows that one release may pay and another leave out, in groups of rows that look alike.
+    # To recognise a file that another release has paid, `pay` tries reading such groups both as paid and as left out.
     disputed: Sequence[Collection[int]] = ()
 
     def __init__(self, copy: FileCopy, options: PayOptions) -> None:

@@ -15,8 +15,8 @@ WriteThrottle slows down writes that cost much more than their size suggests:
 1. While much metadata waits to be sealed (archived to disk), each caller can add only a little more. A post or a
    reversal copies the metadata of its target. So a request needs room for the most that it could store, and is charged
    what it did store.
-2. A caller's large requests wait while it rests (payment_priority.py), if other callers are writing. After a slow
-   command, it rests about as long again.
+2. A caller that has kept the event loop busy must *rest* for a while (payment_priority.py). After a slow command, it
+   rests about as long again. Its large requests wait meanwhile, if other callers are writing.
 3. A request with much metadata is refused for now if the leader lacks the memory to apply and seal it.
 """
 
@@ -58,7 +58,7 @@ class QueuedWrite(Struct, eq=False):
     before: Call | None = None
     # If this is set, the write must be checked for a caller that is limited to the accounts of this prefix.
     prefix: str = ""
-    # When the write began to wait for a stage (admission.py), if it had to.
+    # When the write began to wait for the checks that come before this queue (admission.py), if it had to wait.
     arrived_s: float = 0.0
     # The ids of the transfers that the write settles or reverses, and that were in memory when it passed
     # history_gate.py. They are checked again before the write is logged.
@@ -70,10 +70,12 @@ class QueuedWrite(Struct, eq=False):
 
     @property
     def may_follow(self) -> bool:
-        """Return whether the write that this one must follow (`after`) is applied or already ahead of it in the log.
+        """Return whether the write that must take effect before this one is applied, or ahead of it in the log.
 
-        Check this when the write leaves the queue. Being ahead in the log is enough, because a leader that steps down
-        refuses all writes that it has not applied.
+        A request names that write by its message id, in `after`, and it must be the connection's previous one. Check
+        this when the request leaves the queue. The previous write has then left it too, so it is in the log or ahead
+        in the same batch, unless it was refused. That is enough, because a leader that steps down refuses all writes
+        that it has not applied.
         """
         before = self.before
         return before is not None and before.message_id == self.request.after and not before.is_refused

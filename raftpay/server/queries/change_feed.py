@@ -71,12 +71,16 @@ def _position(ledger: Ledger, after: str, lineages: Lineages) -> LedgerPosition 
 def _translate_early_cursor(after: str, epoch: Epoch, bootstrap_id: int, lineages: Lineages) -> str:
     """Return the cursor `after`, renamed to the current lineage if it names one that the opening has dropped.
 
-    A restore begins a new lineage, but the opening goes back to the old one if nothing was lost. Before the opening, a
-    node that cannot foresee that (cursor_epoch.py) gives out cursors in the new lineage, and so does release 0.5.0.
-    Those cursors are valid up to `epoch.fork`, the position up to which this ledger equals its origin.
+    A restore begins a new lineage, which is named after the new cluster's bootstrap id. If nothing turns out to be
+    lost, `raftpay open` drops it, and goes back to the old lineage. But readers may already have cursors in the dropped
+    one. Before the opening, a node uses the old lineage only if it knows that all of a synchronous backup was restored
+    (cursor_epoch.py), and release 0.5.0 never does.
+
+    Such cursors are valid up to `epoch.fork`, the position up to which this ledger equals the one that was backed up.
     """
     own_lineage = f"{bootstrap_id:x}"
     is_unknown_own = lineage_of(after) == own_lineage and not lineages.knows(after)
+    # Positions are ordered by the sum of their two numbers, because each event adds either a row or an account.
     if is_unknown_own and epoch.fork is not None and order_of(after) <= sum(epoch.fork):
         return lineages.newest.first + after.removeprefix(own_lineage)
     return after
@@ -149,11 +153,14 @@ def _cursor_error(
         if loss not in _reported_losses(lineages, epoch, bootstrap_id):
             return NotCommitted(_UNOPENED)
         return _cursor_lost(after, loss, valid, _since_of(request.after))
+    # A local read does not catch up with the leader first, so this node may only be behind. If its ledger has no time
+    # yet, it has applied no command, and cannot even judge the cursor's lineage.
     if request.read == "local" and (lineages.knows(after) or not ledger.time):
         return NotCommitted(f"this node has not come as far as {after} yet; ask another one")
     is_unopened = not epoch.is_open and not epoch.successor
     if lineages.knows(after) and is_unopened and epoch.lineage != bootstrap_id:
-        # The ledger expected to lose nothing, but lacks this event. The opening will report the loss.
+        # An unopened ledger whose lineage is not its own bootstrap id has kept the old cluster's, because it expects
+        # to lose nothing. Yet it lacks this event. If the event is still missing at the opening, the loss is reported.
         return NotCommitted(_UNOPENED)
     return CursorLost(
         f"after: {after!r} belongs to another ledger, or to this one before it was restored, so events that you have "

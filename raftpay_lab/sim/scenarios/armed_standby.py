@@ -33,7 +33,8 @@ from raftpay_lab.sim.world.object_store import EVERYONE, StoreCondition, StoreRo
 # A quiet period lasts longer than the silence after which the standby would promote itself.
 QUIET_PERIOD_S: Final = SILENCE_S_MIN + 6.0
 # Once a full backup store has space again, the standby must wait at least this long before it promotes itself. This is
-# less than the usual wait, because a standby does not notice that the store was full early in the primary's silence.
+# less than the usual wait, because the standby tests the store's space only in the later part of the silence. If there
+# is space again by then, it never learns that the store was full, and so does not restart its timer.
 AFTER_FULL_S: Final = 5.0
 # The standby's requests to the backup store keep failing at random for a time in this range after the disaster. Then
 # the failures stop, because a standby promotes itself only after the store has worked for the whole time that it waits.
@@ -155,6 +156,8 @@ class ArmedStandby:
         info = leader.process.node.service.reporter.following()
         if info is None or info.arming is None:
             return True
+        # Before the decision ("armed" or "paused"), every reported reason is an obstacle. After it, the standby also
+        # reports ordinary waits, so a reason counts only if it tells the operator to promote by hand.
         return "promote --accept-loss" in info.arming.held_back or (
             info.arming.state in ("armed", "paused") and info.arming.held_back != ""
         )
