@@ -2,7 +2,7 @@
 
 A *run* is the record of paying one version of a file, in the *register* of files that the ledger holds. *The first
 build* is a version of raftpay from before the final release 0.1.0. Programs written for it use legacy_api.py, which
-sets `is_lenient`. They are not asked before its work is continued.
+sets the option `is_lenient`. With that option, a file that the first build began is continued without a confirmation.
 
 | release | what it did differently |
 | --- | --- |
@@ -273,8 +273,12 @@ class OlderReleases:
     async def is_known_by_min_hashes(self, run: FileRun) -> bool:
         """Return whether one shared payment hash is enough to treat this file as a version of the file that `run` paid.
 
-        It is enough if no exact comparison is possible: an older release began `run`, and either did not record its
-        unpaid lines or parsed the file differently.
+        The caller has found `run` by such a hash (`MinHashes`). Normally the two files then stay apart, and overlap.py
+        compares them line by line. The hash alone decides only if an older release began `run`, in one of three cases:
+
+        1. `run` continues the first build's work.
+        2. `run` has unpaid lines, and no stored checksums (`sketch`) that would say what they are.
+        3. `run` was begun with the old parser, which reads this file differently.
         """
         # `done_at` is 0 until every line of the run is paid.
         if run.adopted or not (run.sketch or run.done_at):
@@ -396,7 +400,8 @@ class OlderReleases:
             return False
         await self._adoption.check(progress, choice.run)
         if not has_ids:
-            # The result is not needed. The call notes which hashes in `marks` are new, so that they get recorded.
+            # The result is not needed. The register remembers which of the file's smallest hashes (`marks`) have no
+            # record for today, and records them with the run in `adopt`. A renamed copy is later recognised by them.
             await self._register.runs_like(marks)
         await self._adoption.adopt(progress, choice.run, read)
         return True

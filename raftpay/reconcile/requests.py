@@ -27,7 +27,8 @@ def as_sent(record: TransferRecord) -> Transfer:
         record.credit_account,
         amount,
         code=record.code,
-        # The bookkeeping records of `raftpay pay` are resent unlinked. That is safe, because it reads them one by one.
+        # A transfer from FILES is a bookkeeping record of `raftpay pay`, and may be LINKED. The report's CSV file
+        # cannot express that flag, and would make the record a hold. `pay` reads each record alone, so needs no link.
         flags=0 if record.debit_account == FILES else flags,
         reference=record.reference,
         currency=record.currency,

@@ -52,7 +52,9 @@ class DirectoryWatch:
     def check(self) -> None:
         """Raise DataDirectoryError if a file was deleted or replaced, and leave a marker that blocks the next start.
 
-        No marker is needed if the journal is intact. Raises another StorageError if the disk cannot be read.
+        No marker is needed if the journal is intact, because the hard state and the identity file are then rewritten
+        from memory. None is written into a directory without this node's identity file, which may not be the node's.
+        Raises another StorageError if the disk cannot be read.
         """
         lost = self._lost_journal_file() or self._lost_other_file()
         if not lost:
@@ -64,7 +66,8 @@ class DirectoryWatch:
             if self._try_put_back():
                 advice = "The journal is intact, and nothing is lost. Start the node again"
             elif self._has_own_identity():
-                # This is the last entry that may have been acknowledged. Unlike `synced_index`, no repair lowers it.
+                # Record the last entry that may have been acknowledged. The journal's `synced_index` could be too low,
+                # because a repair of the journal lowers it until the next sync.
                 note = {"index": self._journal.ever_synced_index, "state": _comparable_state(self._hard_state)}
                 save_durably(self._disk, LOST_FILES_NAME, json.dumps(note).encode())
         raise DataDirectoryError(f"{path / lost} was deleted, replaced or unmounted while the node ran. {advice}")

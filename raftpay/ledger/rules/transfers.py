@@ -87,8 +87,9 @@ class TransferCreator:
     """Validates and applies transfers. It implements the EventCreator protocol of batches.py."""
 
     imported_flag: Final = IMPORTED
-    # Whether a partial refund may be marked as such in its row (`_needs_partial_mark`). replays.py turns this off,
-    # because a replayed refund has an explicit amount even if its sender used TAKE_REST, and must match a retry.
+    # Whether a partial refund may be marked as such in its row (`_needs_partial_mark`). replays.py turns this off when
+    # it makes a refund again that a recovery has lost. That refund has an explicit amount even if its sender used
+    # TAKE_REST, and with the mark the sender's retry would no longer match it.
     marks_partial_refunds = True
 
     def __init__(self, tables: LedgerTables) -> None:
@@ -214,6 +215,7 @@ class TransferCreator:
         transfers = self._transfers
         if self._tables.calendar.is_closed_at(event.timestamp):
             return True
+        # `last_timestamp` leaves out the rows that record expiries of holds. Older versions let an import predate them.
         if self.version < CORRECTIONS_VERSION:
             return event.timestamp <= transfers.last_timestamp
         return event.timestamp <= max(transfers.last_timestamp, transfers.last_expiry_at)

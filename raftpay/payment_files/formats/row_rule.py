@@ -52,8 +52,10 @@ class Sum(Flag):
 class Place(Flag):
     """Where a row stands."""
 
-    # The row is like "Total Sales", and so is the table's first or last row that may be paid. The table may therefore
-    # have subtotals, and no grand total at its end would reveal one that was taken for a payment.
+    # The row may well be a subtotal that would be paid unnoticed, because all of these are true:
+    # 1. It names nobody, and its text could be a subtotal's ("Total Sales") or a firm's ("Total Hygiene").
+    # 2. The table's first or last row that may be paid is of that kind too, as in a table with a subtotal per group.
+    # 3. No grand total at the end checks the payments. There is none, or an amount above this row is malformed.
     FRAMED = auto()
     LAST = auto()  # The row is at the end, and no payment above has its label.
     REPEATED = auto()  # The row is directly below a payment with the same label.

@@ -8,8 +8,11 @@ Raft commits as always. But while the backup is synchronous, a node applies the 
 1. this node leads, and its server has *released* the entry, because the backup has it; or
 2. another node has applied the entry, or begun to.
 
-Whether an entry needs a release follows from the entries before it, so all nodes agree, also after a restart. Replies,
-reads, events and snapshots all come from applied entries, so none of them can reveal an entry that is held.
+Whether the backup is synchronous is a setting in the ledger, which entries of the log switch on and off
+(replica/backup_mode.py). `BackupHost.needs_release` reads that setting as of the last applied entry. So all nodes agree
+on which entries need a release, also after a restart.
+
+Replies, reads, events and snapshots all come from applied entries, so none of them can reveal an entry that is held.
 """
 
 from raftpay.raft.host import BackupHost
@@ -25,7 +28,7 @@ class ReleaseGate:
         self._state = state
         self._now = state.now
         # The backup has confirmed the entries up to this index since this node became leader. It is 0 if the backup
-        # has confirmed none, and on a follower. It keeps its value if the backup stops being synchronous.
+        # has confirmed none, and on a follower. If the backup stops being synchronous, the next `try_admit` resets it.
         self.released_index = 0
         # Some node is known to have applied the entries up to this index.
         self._applied_elsewhere_index = 0

@@ -8,7 +8,8 @@ point to other rows. So each cursor names its lineage, and a cursor of an older 
 ledger's cursor "X" is sent as "7f3a.X" in lineage 0x7f3a, and unchanged in the first lineage, 0.
 
 Sums and statements by value date are computed as of a position, `LINEAGE-ROW-ACCOUNT-TIME`, which was the end of the
-ledger at some moment. Rows never change, so a position means the same on every node that has reached it.
+ledger at some moment: ROW and ACCOUNT are the numbers that the next row and the next account would get, and TIME is the
+ledger's time. Rows never change, so a position means the same on every node that has reached it.
 """
 
 import re
@@ -102,6 +103,7 @@ class LookupReply:
             # A limited caller gets "not found" for transfers between other callers' accounts.
             if self._prefix and not is_visible_to(record, self._prefix):
                 return None
+            # Only metadata, of up to 8 KiB, can make a transfer large. The others count when the whole reply is sent.
             if record.metadata:
                 self._count(len(_encode(record)) * self._repeats[record.id])
             return record
@@ -136,7 +138,10 @@ _POSITION: Final = re.compile(r"([0-9a-f]{1,16})-([0-9]{1,18})-([0-9]{1,18})-([0
 
 
 def sum_part(ledger: Ledger, lineage: int, request: BalancesRequest) -> Slices[dict[str, object]]:
-    """Compute one part of a balances query, in the form of a SumPart. Sums are strings, as they may exceed 64 bits."""
+    """Compute one part of a balances query, in the form of a SumPart. Sums are strings, as they may exceed 64 bits.
+
+    A part reads at most `work_max` accounts and rows. The client asks for the next one with the reply's `progress`.
+    """
     end, time = _parse_position(ledger, lineage, request.query.position)
     if request.progress:
         # An earlier part may have come from a node that is further ahead. With account 0, only the row is checked.

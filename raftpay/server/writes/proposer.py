@@ -86,6 +86,8 @@ class CommandProposer:
         The result is never below the ledger's minimum version: a member that is too old for that stops with an error.
         Nor is it below VERSION_MIN, because a member with an older version is refused as a peer until it is upgraded.
         """
+        # The first is the newest version that this node can apply. The second is the newest that all members can,
+        # according to the log.
         agreed = min(self._raft.options.command_version, self._raft.command_version)
         return max(VERSION_MIN, self._ledger.version_min, agreed)
 
@@ -129,8 +131,8 @@ class CommandProposer:
         is_empty = not batch and new_epoch is None
         if is_empty and self.report_full_disks() and not self._raft.dispute:
             return False
-        # A command that repeats the current epoch only records a request, and must not advance the ledger's time.
-        # A caller passes the current epoch to record a request in a closed ledger, which skips plain commands.
+        # A closed ledger skips every command that is not wrapped in a change of epoch. To record a request there, a
+        # caller passes the current epoch as `new_epoch`. Such a command must not move the ledger's time to the present.
         repeats_epoch = new_epoch is not None and new_epoch.is_same(self._machine.epoch)
         event_count = sum(map(_event_count_of, batch))
         requests = list(map(_request_of, batch))
@@ -155,7 +157,8 @@ class CommandProposer:
     ) -> None:
         """Try to append audit events that no client requested, and call `then` when the attempt has an outcome.
 
-        A failure is not reported. The caller must read the ledger, and try again if necessary.
+        If the command cannot even be proposed, `then` may never be called. No failure is reported, so the caller must
+        read the ledger, and try again if necessary.
         """
 
         def on_outcome(_result: object, _error: Exception | None) -> None:
