@@ -122,8 +122,13 @@ def _take_once(path: Path, backups: BackupRepository, applied: AppliedState) -> 
 
 
 def _put_log(journal: Journal, backups: BackupRepository, cluster_id: str, applied: AppliedState) -> None:
-    """Upload the applied journal entries that the backup does not have yet."""
-    # `chained` lists the blocks of backup format 2 that end at this index or later.
+    """Upload the applied journal entries that the backup does not have yet.
+
+    The backup stores the log in *blocks* of entries. A block's name has the log's *links* before and after it, which
+    are short fingerprints of the log at those entries (catalog.py). If this node has another link at the same entry,
+    the backup was written from a different log, and Rejected is raised.
+    """
+    # `chained` lists the blocks that end at this index or later. It omits those of the old format, which have no links.
     stored = list(backups.log(cluster_id, applied.bootstrap_id).chained(journal.first_index))
     comparable = [block for block in stored if block.last <= applied.index]
     if comparable:

@@ -79,7 +79,8 @@ CURRENCY: Final = internal_accounts.NO_CURRENCY
 RUN_NAME_MAX: Final = 30
 _FILE_NAME_MAX: Final = 40
 # A --run name with one of these characters is stored with a hash. They are "/" and what Unicode 14 calls controls,
-# format characters, separators other than the blank, surrogates and private use. Each Python has other tables.
+# format characters, separators other than the blank, surrogates and private use. They are spelt out because
+# `str.isprintable` follows the Unicode version of each Python, and a name must be stored alike on every machine.
 _NOT_STORED: Final = re.compile(
     r"[/\x00-\x1f\x7f-\xa0\xad\u0600-\u0605\u061c\u06dd\u070f\u0890\u0891\u08e2\u1680\u180e\u2000-\u200f\u2028-\u202f"
     r"\u205f-\u2064\u2066-\u206f\u3000\ud800-\uf8ff\ufeff\ufff9-\ufffb\U000110bd\U000110cd\U00013430-\U00013438"
@@ -539,7 +540,8 @@ class FileRegister:
     async def has_left_out_only_totals(self, run: FileRun) -> bool:
         """Return whether the run is known to have left out no row of its file except totals.
 
-        That holds if it is fully paid, and was begun by 0.10.0 or later. Only those releases record the digest of rows.
+        Since 0.10.0, a row that may be either a total or a payment counts as malformed, and keeps the run from being
+        done. So it is enough that the run is done and has a `rows` record, which earlier releases did not write.
         """
         return None not in await self.lookup([run.rows_record_id, f"done:{run.prefix}"])
 
@@ -605,8 +607,10 @@ class FileRegister:
     async def numbered_runs(self) -> tuple[list[FileRun], list[str]]:
         """Return the unfinished runs of today and yesterday whose ids are numbers, and the ids of the next entries.
 
-        If such a run begins after this call, it takes one of those ids. There is an entry for yesterday as well as for
-        today, in case the other command started before midnight.
+        intake.py compares a file with these runs, to notice ids that have lost their leading zeros (007 has become 7).
+        Each day has a list of such runs, and a run writes the next entries atomically with its start. So if another one
+        begins after this call, it takes one of those ids, and the caller's `begin` fails. A run enters yesterday's list
+        as well as today's, in case the other command started before midnight.
         """
         await self._open_accounts()
         run_prefixes = list[str]()

@@ -70,16 +70,19 @@ class RowVerdicts:
     notes: set[int] = field(default_factory=set)
     # For each doubtful row, the reason and how to settle it.
     doubtful: dict[int, str] = field(default_factory=dict)
-    # The doubtful rows that row_rule.py takes for payments, but that may be wrong totals. Release 0.10.0 paid them.
+    # The doubtful rows that row_rule.py takes for payments, but that may be wrong totals. Release 0.10.0 paid them, so
+    # copies.py counts them as payments when it looks for a copy of this file that was paid then.
     suspects: set[int] = field(default_factory=set)
     # The payments that are worded like the payment above, such as a second invoice of "Total Fuels". Release 0.11.0
-    # took some of them for wrong totals.
+    # skipped some of them as wrong totals, and the user may have paid those in another file since. So
+    # older_releases.py refuses to resume a run that skipped one.
     further_invoices: set[int] = field(default_factory=set)
     # The payments that differ from a total only in their amount or accounts. They are sent, and the user is told.
     lookalikes: list[int] = field(default_factory=list)
     # Describes the first total that is wrong, for which the file must be refused.
     wrong_total: str | None = None
-    # The rows that another release may have judged otherwise, grouped by their facts. That includes payments.
+    # The rows that one release may pay and another leave out, whatever their verdict is here, grouped by their facts.
+    # paid_rows.py looks up whether those left out here were paid. copies.py tries them both ways to recognise a copy.
     disputed: defaultdict[Facts, list[int]] = field(default_factory=lambda: defaultdict(list))
 
     @property
@@ -234,8 +237,9 @@ class RowJudge:
         """Count a row that the rule takes for a payment, and note it as a suspect if it may be a wrong total."""
         currency = self._currency(row.fields)
         if look.stem == self._looks.stem_of_ordinary_row(self._ordinary_above):
-            # The payment above has the same label, but is not in `_paid_labels` because it was an ordinary row. The
-            # place is corrected only after the rule has given its verdict, so a total that adds up stays doubtful.
+            # The payment above has the same label, so this row is a further invoice. `_classify_place` missed that,
+            # because `_paid_labels` has no ordinary rows. Correcting the place before the verdict would be unsafe: the
+            # rule pays some REPEATED rows even if they add up the lines above, which elsewhere makes them doubtful.
             facts = facts._replace(place=Place.REPEATED)
         if facts.place is Place.REPEATED:
             self._verdicts.further_invoices.add(row.line)
@@ -245,6 +249,7 @@ class RowJudge:
         self._add_payment(row.fields, is_suspect=is_suspect)
         self._paid_labels[look.stem] = self._payment_count
         self._ordinary_above = []
+        # Tell the user if a cell says just "Total", or if the row has a label and is payable only through --set.
         if look.label in JUST_TOTAL or (look.names in NAMELESS and look.text):
             self._verdicts.lookalikes.append(row.line)
 
@@ -273,8 +278,9 @@ class RowJudge:
         places = self._decimals_max()
         adds_up = sums.is_total(stated, currency, places)
         if look.may_be_paid:
-            # A spreadsheet may have copied the account and the currency from the row above into a total. So also try
-            # the sum of all currencies, and the sum of that account. An amount of 0 does not count as a sum.
+            # The row has all that a payment needs, but a spreadsheet may have copied the account and the currency from
+            # the row above into a total. So also try the sum of all currencies, and the sum of that account. An amount
+            # of 0 does not count as a sum.
             adds_up = adds_up or sums.is_total(stated, ALL_CURRENCIES, places)
             account = cell_at(row.fields, self._account_at)
             adds_up = any(stated) and (adds_up or sums.is_sum_of_account(stated, account, places))

@@ -169,7 +169,8 @@ def draw_scenario(seed: int, *, is_synchronous: bool = False) -> BackupScenario 
     is_kept = ending is ScenarioEnding.KEPT
     lease_share = 0.4 if is_kept else 0.7
     lease_s = LEASE_S if rng.random() < lease_share or is_synchronous else None
-    # Runs with a failover never lose STATES objects: if LEASES are lost too, nothing would reveal the primary's lease.
+    # A successor must wait until the primary's lease has run out. It learns the lease's length from the LEASES objects
+    # or from the saved states, which record the setting too. So runs with a failover, which lose LEASES, keep STATES.
     kinds = [BLOCKS, STATES, SNAPSHOTS, HISTORY, LEASES] if is_kept else [LEASES, LEASES, BLOCKS]
     return BackupScenario(
         ending=ending,
@@ -385,7 +386,8 @@ class SimBackup:
                     raise Rejected(history.cut_off)
                 index = history.reach(next(iter(history.snapshots), None)).index if accepts_gap else history.end
                 if is_lazy and not accepts_gap and history.snapshots:
-                    # A replay here would fetch most segments, so a standby begins at the snapshot.
+                    # Only a standby is filled with these two arguments. Stop at the snapshot, because replaying the log
+                    # after it would fetch most segments, and the run is meant to test a standby that lacks them.
                     index = history.snapshots[0].index
                 recipe = history.recipe(index)
                 lazy = LazyRestore(TARGET, _ignore) if is_lazy else None

@@ -1,6 +1,7 @@
 """Generates the simulated payers' requests beyond plain transfers. workload.py mixes them into the load.
 
-- `AdminGenerator` grants and revokes access, and freezes accounts. It never locks out the payers or their accounts.
+- `AdminGenerator` grants and revokes access, and asks to freeze accounts that do not exist. It never locks out the
+  payers or their accounts.
 - `ApplicationGenerator` sends transactions, metadata and searches, and checks that a retry gets the original answer.
 - `CardGenerator` sends forced debits, adjusted and partly captured holds, refunds and value dates. It checks the
   ledger's totals for them by recomputing those from the transfers.
@@ -51,7 +52,7 @@ _ACCESS_NAME_COUNT: Final = 20
 
 
 class AdminGenerator:
-    """Generates administrative requests: changes to the access list, account freezes and pauses of automation."""
+    """Generates administrative requests: changes to the access list, attempted freezes and pauses of automation."""
 
     def __init__(self, seed: int, *, has_spare: bool = False) -> None:
         self._has_spare = has_spare
@@ -75,7 +76,7 @@ class AdminGenerator:
             return lambda client: client.remove_access(name)
         if choice < 0.7:
             action = rng.choice([OperatorAction.FREEZE, OperatorAction.UNFREEZE])
-            # No account has such an id. The workload's unused accounts have ids such as "xt12".
+            # No account has such an id, so nothing is frozen. `ApplicationGenerator` freezes accounts that exist.
             account = f"x{rng.randrange(300)}"
             return lambda client: client.operate(action, account)
         return lambda client: client.list_access()
@@ -170,6 +171,8 @@ class ApplicationGenerator:
         if (
             transaction := self._client_history.last_transaction
         ) is not None and not self._client_history.has_lost_writes:
+            # A failover may still lose the first answer while this retry is under way, and refused legs may then be
+            # made. `note_repeat` tells the history's checks to allow that. It does not mark the request as a repeat.
             self._client_history.note_repeat(legs_of(transaction))
             # `by_outcome` records the answer, and checks it against the earlier one.
             self._client_history.by_outcome(transaction, await client.create_transaction(transaction))
