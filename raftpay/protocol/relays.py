@@ -4,6 +4,9 @@ A relay delivers the ledger's events to *endpoints*, such as webhooks. It regula
 endpoint. The cluster stores the last report as a RelayRecord, so that another relay can continue from there. It replies
 with that record, which includes any orders from operators. Only one relay at a time, the *holder*, serves an endpoint.
 
+Each stored report lets the holder send for up to SENDING_S_MAX. That time is shorter if the cluster's own lease
+(ClusterLease) ends soon, because the relay must have stopped before a standby can take over.
+
 A *cursor* names an event of the change feed. Times are in nanoseconds since the epoch, unless a name ends in `_s`.
 """
 
@@ -115,7 +118,7 @@ class RelayReply(Struct, frozen=True):
     is_kept: bool = True
     record: RelayRecord | None = None
     # If `record` is None, a similar record from which the relay can start. It is the endpoint's record from before its
-    # token or target changed, or a position that the node keeps only in memory.
+    # token or target changed. Or it has a reported position that the leader could not store, and has kept in memory.
     namesake: RelayRecord | None = None
     # The cluster's lease, or None if the cluster runs without one.
     cluster_lease: ClusterLease | None = None

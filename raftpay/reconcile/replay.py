@@ -4,6 +4,9 @@
 sends the items in batches. Each item has a `Step`, which is a lost request with its original caller. If the new ledger
 changes in a way that outdates the plan, `replay_plan` makes a new plan and continues with that one.
 
+A plan also has *refused ids*, which the old ledger had spent on refusals. Their steps (`SpendId`) spend them again in
+the new ledger, so that they can never succeed there.
+
 ledger/rules/replays.py has the rules by which the nodes apply the replayed requests.
 """
 
@@ -191,6 +194,8 @@ class _Sender:
         self._new = new
         self._try_approve = try_approve
         self._keeps_going = keeps_going
+        # The nodes refuse a batch as STALE if another replay has taken effect after this ledger time. Each reply gives
+        # the value for the next batch, so that our own batches do not count as another replay.
         self.planned_at = planned_at
         # True once the ledger has changed so that a new plan is needed.
         self.is_stale = False

@@ -88,7 +88,11 @@ class KnownClusters:
         return state_of(node) is LedgerState.LIVE and not node.is_copy and not self.is_replaced(node)
 
     def is_past(self, node: Welcome) -> bool:
-        """Return whether the node's cluster is obsolete: closed, replaced, or the standby of a replaced cluster."""
+        """Return whether the node's cluster is obsolete: closed, replaced, or the standby of a replaced cluster.
+
+        A replaced cluster that still calls itself live is not past, because it may still take payments. The commands
+        then refuse to choose between the two ledgers (admin/discovery.py).
+        """
         state = state_of(node)
         if state is LedgerState.CLOSED:
             return True
@@ -136,7 +140,8 @@ class KnownLedger:
         self.copy_lineage = lineage
         # While the lineage is tentative (rule 4), the bootstrap id of the cluster that it came from. Otherwise None.
         self._tentative_id: int | None = None
-        # While the choice is tentative, for each lineage: the requests that are in flight or may have had an effect.
+        # While the choice is tentative, this counts for each lineage the requests that are in flight, were answered, or
+        # may have had an effect. ledger_choice.py moves to a successor only if no other ledger has any (rule 4).
         self.request_counts: Counter[int] = Counter()
         self.clusters = KnownClusters()
         # The roles that the latest handshake granted to the client. It is empty if the node did not say.

@@ -202,6 +202,8 @@ class TransactionCreator:
         """Return whether a later request has captured part of a hold that the transaction with these rows placed.
 
         Such a transaction cannot be reversed, because voiding the rest of the hold would not undo the capture.
+        A hidden hold does not count here. As in transfers.py, it does not exist for this caller, so a leg that would
+        void it is refused.
         """
         # A successor overwrites its hold's earlier row here, which leaves each hold as it was at the transaction's end.
         hold_at_end = {hold_id(row.id): row for row in rows if row.flags & PENDING}

@@ -86,7 +86,8 @@ class StateHasher:
         self._accounts = state.accounts
         self._folded = state.folded
         self._history = state.history
-        # The newest closed block, while `_history` does not cover it. A closed block never changes.
+        # The newest closed block, while `_history` does not cover it. Its hashing is put off so that replies need not
+        # wait for it: the leader calls `history` once they have left. That is safe, as a closed block never changes.
         self.deferred: RowBlock | None = None
 
     @property

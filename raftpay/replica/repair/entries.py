@@ -57,16 +57,17 @@ class EntryFetcher:
             gaps = self.journal.gaps(self.base, last_synced.term)
             await self._fill(takewhile(lambda gap: gap.index + gap.following_count <= last_synced.log_index, gaps))
         await self._fill(self.journal.gaps(self.base, self.current_term))
-        # A gap that remains may only be damaged bytes of entries that the snapshot covers. The node does not need those
-        # entries, but fetches them too, because only their sizes show where the journal ends.
+        # The damage may begin before `base`. Say entry 8 is the last with an intact header, and `base` is entry 10.
+        # The damaged bytes after entry 8 may have been only entries 9 and 10, but the journal must assume that there
+        # were more, and reports a gap. So fetch 9 and 10 too: their sizes show whether any damaged bytes are left over.
         if self.journal.last_surviving < self.base and self.journal.first_gap(self.base, self.current_term):
             await self._fill(self.journal.gaps(self.journal.last_surviving, self.current_term))
 
     async def _fill(self, gaps: Iterable[Gap]) -> None:
         """Fill these gaps in order, and stop at the first for which the peer lacks the witnesses or the entries."""
         for gap in gaps:
-            # A gap has no witness if its term is known. Otherwise its last witness is the later one, and the entry
-            # before the gap may be a witness too.
+            # A gap whose term is known needs no witness. Any other has one at or after its end, like entry 20 above.
+            # That one is last in the list, and the entry just before the gap may come first, as a second witness.
             witnesses = list(gap.witnesses)
             if witnesses:
                 # If the log's end is lost, that witness's index is only a lower bound: the peer's entries of the

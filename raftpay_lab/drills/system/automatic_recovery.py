@@ -108,6 +108,7 @@ def _lose_site(system: PaymentSystem, times: AutomationTimes, rng: random.Random
         with system.rehearsal("2. site", rng, _UNATTENDED_STEP) as after:
             _time_failover(after, times)
             after.shop.finish()
+            # Only `before` is verified, so pass on the second shop's expected (`told`) and unexpected answers to it.
             system.told += after.told()
             before.shop.surprises += after.shop.surprises
         say("3. An operator reconciles, and makes the old primary the standby")
@@ -214,6 +215,7 @@ def _reconcile(rehearsal: Rehearsal, holds: InterruptedHolds, direct_payers: Pay
     rehearsal.shop.send(holds.refunds)
     skips = [f"--skip={request['id']}" for request in json.loads(first_run.stdout)["left"]]
     live.run("reconcile", *options, *skips, *(["--remember"] if skips else []))
+    # The requests that were not brought back stay lost on purpose, so the final checks must not expect them.
     rehearsal.shop.forget({id_ for id_, outcome in holds.outcomes.items() if outcome != "brought_back"})
     ids = [direct_payers.transfer(number).id for number in direct_payers.acknowledged()]
     missing = [id_ for id_, record in zip(ids, live.node_reader().transfers(ids), strict=True) if record is None]
