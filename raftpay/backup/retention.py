@@ -7,7 +7,11 @@ The period begins at the *cutoff*, which is `keep_days` before the ledger's newe
 of 1, 8 and 15 March, and a cutoff of 10 March. The snapshot of 8 March and all later log stay, because a restore to 10
 March starts there. The snapshot of 1 March and the log up to 8 March are removed.
 
-1. Sealed history and permanent table files are never removed, because every restore needs all of them.
+The log is stored in *blocks* of entries. A synchronous backup stores each entry twice: at once in a small block of the
+*tail*, and later in a larger, ordinary block. *Table files* are parts of the ledger's state that snapshots share.
+
+1. Sealed history and the table files with the accounts' unchanging fields are never removed, because every restore
+   needs all of them.
 2. A cluster's backup expires as a whole only if a successor has its ledger in the same target, or if the operator names
    it. Any other backup may be the last copy of a ledger, for example if `raftpay found` was run in place of a restore.
 3. A backup without saved states is left alone, because its cluster may be uploading its first snapshot.
@@ -177,7 +181,8 @@ def _groups_of(
     # Only the backup of a replaced or unwanted cluster can be wholly older than the cutoff. For any other, the cutoff
     # counts back from its own `last_ns`.
     expires_whole = backup.last_ns < cutoff_ns
-    # An interrupted expiry may have left gaps in the log. Unlike `end`, `last_index` counts the blocks beyond a gap.
+    # An interrupted expiry may have left gaps in the log. `last_index` is the log's last entry even beyond a gap, so
+    # the blocks there are removed too.
     keep_from_index = backup.last_index + 1 if expires_whole else _oldest_needed_index(backup, cutoff_ns)
     states = [(state.name, state_bytes(state)) for state in backup.states if state.start < keep_from_index]
     earlier_failure_count = len(failures)
@@ -199,6 +204,7 @@ def _oldest_needed_index(backup: BackupHistory, cutoff_ns: int) -> int:
     starts_before = [state.start for state in backup.states if state.taken_ns <= cutoff_ns]
     starts_since = [state.start for state in backup.states if state.taken_ns > cutoff_ns]
     last_before = max(starts_before, default=0)
+    # The states saved since the cutoff must stay restorable too, even if one of them starts from an older snapshot.
     return min([last_before, *starts_since])
 
 
@@ -218,7 +224,10 @@ def _abandoned_uploads(repository: BackupRepository, now_ns: int) -> _Objects:
 def _obsolete_tail(
     repository: BackupRepository, backup: BackupHistory, cutoff_ns: int, *, expires_whole: bool
 ) -> _Objects:
-    """Yield the small blocks of a synchronous backup whose entries ordinary blocks have. There may be millions."""
+    """Yield the tail's blocks from before `cutoff_ns` whose entries are in ordinary blocks too. There may be millions.
+
+    With `expires_whole`, yield the whole tail.
+    """
     newest_start = max(state.start for state in backup.states)
     ordinary_end = reach_of((block for block in backup.blocks if not block.is_in_tail), newest_start)
     log = repository.log(backup.cluster_id, backup.bootstrap_id)

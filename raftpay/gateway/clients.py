@@ -57,7 +57,8 @@ class AdmittedLineage:
         """Adopt any new admission, and return whether the live ledger still has another lineage than writes expect.
 
         `refused` is the lineage of the refused write. Only the live ledger's leader can confirm the refusal, since any
-        other node may be behind the one that has refused. Raises ClientError.
+        other node may be behind the one that has refused. After False, the gateway sends the write again if
+        `self.lineage` has changed, and otherwise reports a temporary failure. Raises ClientError.
         """
         status = await reader.status()
         self._adopt(status)
@@ -76,6 +77,7 @@ class AdmittedLineage:
         if epoch.is_open and epoch.lineage and epoch.is_admitted and epoch.number >= self._epoch_number:
             self.lineage = epoch.lineage
             self._epoch_number = epoch.number
+            # A test copy has ancestors too, but it has replaced none of them.
             self._ancestors = () if epoch.is_copy else status.ancestors
 
 

@@ -2,8 +2,8 @@
 
 If the file has no id column, the id comes from the line's number and the *run*: the record of paying one version of a
 file (register.py). Line 17 in the file's first run has the id `DIGEST:1:17`, where DIGEST identifies the file. The
-line's content plays no part. So two equal lines are two payments, and an edit cannot give a paid line a new id
-unnoticed.
+line's content plays no part, so two equal lines are two payments. A new run has new ids, so before an edited file gets
+one, intake.py looks for the lines that an earlier version has paid.
 
 With --key, the id comes from the --run name and the line's key alone (`KeyedIds`), so it is the same in every file.
 
@@ -68,9 +68,13 @@ class KeyedIds:
         NAME = BLAKE2b-128, person "raftpay pay key", of the name in NFC and UTF-8, as 32 hexadecimal digits
         KEY = BLAKE2b-96 of the key's parts in UTF-8, joined by zero bytes, as 29 decimal digits
 
-    Such an id has the form of a generated one, with a run number that no file has. So the nodes stop a client whose
-    token is limited to some accounts from using the id. And a node that lacks some of the ledger's old transfers can
-    still tell that the ids of a new name are unused.
+    Such an id has the form `DIGEST:RUN:LINE` of other generated ids, with the run number 0, which no file has. Nodes
+    treat that form specially, in two ways:
+
+    - They refuse it from a token that is limited to some accounts (server/writes/account_scope.py). Otherwise its owner
+      could predict an id, take it, and so block somebody else's payment.
+    - They summarise old ids as ranges, by the hash at their start (history/index/id_ranges.py). The ids of a new name
+      normally lie in no range, so even a node that lacks some history files can tell that they are unused.
     """
 
     def __init__(self, run_name: str) -> None:

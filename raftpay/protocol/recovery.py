@@ -118,10 +118,14 @@ class Welcome(EpochInfo, frozen=True):
     `standing`, `founding_id` and `members_index` mean the same as in NodeStatus. Older releases omit all fields below.
     """
 
+    # The state of the node's ledger, such as "live", "standby" or "closed". ledger_state.py lists the states.
     standing: str = ""
+    # The bootstrap id of the node's data, or 0 if it has none yet.
     founding_id: int = 0
     # The bootstrap ids of the clusters that this ledger was restored from, directly or through other clusters.
     ancestors: tuple[int, ...] = ()
+    # The index of the log entry that set the current members. Of two replies from one cluster, the one with the higher
+    # index has the newer `members`.
     members_index: int = 0
     # The client addresses of the cluster's members.
     members: tuple[str, ...] = ()

@@ -82,10 +82,13 @@ class PlanItem(Struct, frozen=True, array_like=True):
 class PlanOptions:
     """Holds the operator's choices for a plan. In `include` and `skip`, a final * matches any suffix."""
 
-    # Transfers in the old ledger after this ledger time may never have been committed.
+    # The old cluster's log may end with entries that were never committed. A transfer after this ledger time may be
+    # from one of them, so its sender may have paid in another way. It is left to a person, unless `include` names it.
     certain_until: int
     now_ns: int
-    # Creates a fresh `MistakeFilter` for each plan. It returns None if the recovery was not meant to undo anything.
+    # A point-in-time restore is meant to undo mistakes. A `MistakeFilter` keeps them, and the transfers that depended
+    # on them, from being replayed. This function creates a fresh one for each plan, or returns None if the recovery was
+    # not meant to undo anything.
     mistake_filter: Callable[[], MistakeFilter | None] = lambda: None
     include: Collection[str] = ()
     skip: Collection[str] = ()

@@ -7,7 +7,8 @@ A hold that was adjusted or partly captured has several rows in the ledger: late
 (`is_successor`), and `hold_id` links them to the original hold. `history` shows each of these rows, while the table of
 `search` shows a hold once, in its current state.
 
-A client that is opened with `follows_switch` also finds a standby that has taken over, if --address lists it.
+`holds` and `search` open their client with `follows_switch`, so it also finds a standby that has taken over, if
+--address lists it.
 """
 
 from collections.abc import Iterator

@@ -4,7 +4,8 @@ writer.py and loader.py call this module. A *table file* is an immutable file th
 Accounts are divided by number into *groups* of a fixed size, and each full group has three files. Two are written once:
 the columns that never change, and the details (references and first metadata). The third is the *base* of the values
 that change. It has the current limits, guards (status bits) and metadata, and the *opening* balances: those at the
-snapshot's oldest segment boundary, from which the loader replays the transfers.
+start of the oldest segment that is still in memory, which is the snapshot's *oldest segment boundary*. The snapshot has
+all rows from there on, and the loader replays them to get the current balances.
 
 A snapshot writes the values that have changed since the last one to a *change file*, which has a block for each group.
 
@@ -68,7 +69,8 @@ class Moment(NamedTuple):
     """What is remembered of a snapshot, so that a later snapshot can find what has changed since.
 
     `opening` and `now` are the numbers of its views at the oldest segment boundary and at the snapshot itself.
-    `metadata` is the accounts' `changed_metadata` at the snapshot.
+    `metadata` has, by account number, the metadata at the snapshot of each account whose metadata was ever changed. A
+    change file leaves out metadata that is still the same.
     """
 
     opening: int
@@ -222,7 +224,8 @@ class AccountFileWriter:
     def _changed(self, number: int, start: Moment) -> _Changed:
         rows = self._rows(number)
         paid = array("i")
-        # Opening balances change only when the oldest boundary moves, and only in a group that had begun by then.
+        # Opening balances change only when the oldest boundary moves. If all of the group's accounts were created after
+        # that boundary, their opening balances are still zero.
         if self._opening.number != start.opening and rows.start < len(self._opening):
             paid = self._opening.changed_since(start.opening, rows.start, rows.stop)
         return _Changed(paid, self._now.changed_since(start.now, rows.start, rows.stop), start)

@@ -1,6 +1,7 @@
 """The stage (admission.py) that reads a large write's sealed rows before it is logged, so that payments can pass it.
 
-A row is *sealed* once it has moved from memory into the history files.
+A row is *sealed* once it has moved from memory into the history files. A write's *weight* is roughly its number of
+items, such as transfers. A write is *large* if its weight exceeds `small_events_max`. Any other counts as a *payment*.
 
 Entries are applied in order. Every payment behind a batch of refunds would therefore wait while the leader reads
 thousands of old rows for it. While there are payments, the leader reads those rows first, in slices, and keeps them
@@ -46,7 +47,7 @@ class TurnWait(DiskJob):
 
 
 class ReadAhead:
-    """Reads the rows of writes whose weight exceeds `small_events_max`. It refuses none."""
+    """Reads the sealed rows of large writes in advance. It refuses no write."""
 
     def __init__(
         self,
@@ -67,17 +68,18 @@ class ReadAhead:
         self._turns: deque[QueuedWrite] = deque()
 
     def try_pass(self, write: QueuedWrite) -> bool:
-        """Let the write pass unless it is a large batch of payments that may keep small ones waiting for the disk."""
+        """Let the write pass unless it is a large batch of transfers that may keep payments waiting for the disk."""
         request = write.request
         if request.weight <= self._small_events_max or not self._priority.has_payers or not request.is_transfers:
             return True
         has_sealed_rows = self._archive.segments > 0
-        # While history is missing, the previous stage (history_gate.py) has just read the rows.
+        # The archive is partial while this node is still fetching history files. The previous stage (history_gate.py)
+        # has then just read the write's rows, to check that none of them is missing.
         return not has_sealed_rows or self._archive.is_partial
 
     def check(self, write: QueuedWrite) -> Slices[None]:
         """Wait for the write's turn, and read its sealed rows. The turn lasts until the write's call is answered."""
-        # An outline may lack the metadata. It still has the ids that the write refers to, which is all that is needed.
+        # Only the ids that the write refers to are needed here. `is_outline` lets the decoder skip the metadata.
         command = read_command(write.command_alone(), is_outline=True)
         # An error must not refuse the write. It recurs when the write is applied, where the node deals with it.
         with suppress(StorageError):
