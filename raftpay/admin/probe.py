@@ -132,7 +132,9 @@ class NamedNode:
     def _try_find(self, answers: Mapping[str, NodeStatus | str | None]) -> str | None:
         """Return the address at which the node has answered, or None.
 
-        A standby's nodes may have the same names as its primary's. So only the first bootstrap id that answers counts.
+        A standby may have the same cluster id and node names as its primary, but it has another bootstrap id, which a
+        status calls `founding_id`. If both answer, the order of the addresses decides which one is meant: after the
+        primary's n1, the standby's n3 does not count as n3. A node that has no bootstrap id yet reports 0, and counts.
         """
         bootstrap_id = 0
         for address, status in answers.items():

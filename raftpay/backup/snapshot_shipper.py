@@ -200,11 +200,14 @@ class _Preflight:
     async def _round(self) -> None:
         target = self._target
         tls = self._raft.options.tls
-        # A node that does not back up yet, such as a standby's, only tests that its key file can be read.
         if not target.is_used:
+            # A node that does not back up yet, such as a standby's, only tests that its key file can be read. A test
+            # copy (`raftpay restore --copy`) never backs up, and so needs no key.
             if target.config.key is not None and not self._machine.epoch.is_copy:
                 await self.worker.run(partial(BackupKeys.load, target.config.key))
         elif not self._is_proven():
+            # Only a proven backup shows that this node can write, so test that here. Forget the recorded CAs, so that
+            # they are recorded again once this node's backup is proven.
             self._recorded_cas = ""
             await self.worker.run(target.check_writable)
         elif tls is not None and (cas := tls.cas_fingerprint) != self._recorded_cas:
@@ -534,6 +537,7 @@ class SnapshotShipper:
         """
         journal = self._replica.journal
         last = self._progress.next - 1
+        # The check begins after the snapshot, or earlier if the journal still has older entries that were not checked.
         # The first call, for which `checked_index` is 0, checks nothing before the snapshot.
         checked_or_compacted = max(self._log_findings.checked_index or snapshot_index, journal.first_index - 1)
         check_after = min(snapshot_index, checked_or_compacted)
@@ -541,6 +545,8 @@ class SnapshotShipper:
         self._log_findings.forget_unlisted(listed)
         blocks = sort_blocks(block for block in listed if not self._log_findings.is_damaged(block))
         after_snapshot = [block for block in blocks if block.last > snapshot_index]
+        # At a *fork*, two blocks disagree about the log, because another cluster has written one of them. A fork before
+        # the snapshot is ignored, because a restore from this snapshot replays only the later entries.
         fork_index = last_fork(after_snapshot)
         if fork_index and fork_index >= snapshot_index:
             self._report_fork(fork_index)

@@ -34,7 +34,10 @@ from raftpay.ledger.types import TIME_MAX
 
 
 class AccountPager:
-    """Reads the rows of one account from the segments on disk. Call its methods only within `ReadCache.do`.
+    """Reads the rows of one account from the segments on disk.
+
+    Call its methods only within `ReadCache.do`, which holds the cache's lock, and keeps waits for the disk off the
+    event loop.
 
     `movements` is a function that takes a segment's number and row positions, and returns those rows.
     """
@@ -227,8 +230,9 @@ class AccountHistory:
 
         answer: tuple[Answer, range] = yield from self._read(work)
         if self._index.damaged:
-            # Tell the listeners that an index file must be rebuilt. The argument counts the segments that a read must
-            # scan in place of the index. With 0, the report never makes a leader hand over.
+            # The answer is still right, because a damaged index file counts as naming all of its segments. Have the
+            # node rebuild the file. A leader also hands over if the report says that reads must scan many segments.
+            # This one says 0 segments, so it only starts the rebuild.
             self._index.report_damaged(0)
         return answer
 

@@ -173,7 +173,8 @@ _COMPARED_FIELD_COUNT: Final = TransferRecord.__struct_fields__.index("captured"
 class SentRecord(TransferRecord, frozen=True, gc=False, omit_defaults=True):
     """A TransferRecord for replies. Its encoding omits default values of the fields after `transaction_id`."""
 
-    # These fields are declared again without their defaults, so that they are always encoded.
+    # `omit_defaults` would drop these fields too, so they are declared again without their defaults. They are older
+    # than the fields after them. A transfer that uses none of the newer fields is thus encoded as it was before those.
     metadata: dict[str, str]
     by: str
     transaction_id: str

@@ -72,6 +72,7 @@ def encode_note_details(details: NoteDetails) -> str:
 
 
 def is_successor(flags: int) -> bool:
+    """Return whether a row with these flags is a successor. It is if it has both PENDING and KEEP_REST."""
     return flags & SUCCESSOR == SUCCESSOR
 
 
@@ -110,5 +111,6 @@ def next_successor_id(row_id: str) -> str:
 
 def captured_before(hold: LedgerRow) -> int:
     """Return how much of the hold had already been captured when this row of the hold was added."""
-    # Only a successor has KEEP_REST. Its total is what was captured plus what it reserves.
+    # A hold's first row lacks KEEP_REST, and precedes every capture. Its successors have that flag, and their
+    # `hold_total` is what was captured plus what they reserve.
     return hold.hold_total - hold.amount if hold.flags & KEEP_REST else 0

@@ -5,11 +5,12 @@ Settings are part of the state, so they are in snapshots, digests and backups. A
 an audit event carries it (rules/admin_actions.py). A key has the form `KIND/NAME`, and the server package decides who
 may write which kind.
 
-After a loss, a *replay* makes the lost transfers again (rules/replays.py). It may have to store a transfer without its
-value date, which is called *redating*. Since command version 6, settings record those dates, so that a retry with the
-original date still gets the result EXISTS. There is one setting `redated/DAY` per dropped date, with the timestamps of
-the first and the last transfer that lost this date. Any transfer in that time range without a value date is taken to
-match the date. That keeps the state small however many transfers were affected.
+After a loss, a *replay* makes the lost transfers again (rules/replays.py). If a transfer's value date is no longer
+allowed, for example because its period has since been closed, the transfer is stored without one. This is called
+*redating*. Since command version 6, settings record the dropped dates, so that a retry with the original date still
+gets the result EXISTS. There is one setting `redated/DAY` per dropped date, with the timestamps of the first and the
+last transfer that lost this date. Any transfer in that time range without a value date is taken to match the date.
+That keeps the state small however many transfers were affected.
 """
 
 from collections import Counter

@@ -52,7 +52,7 @@ from raftpay.protocol import LedgerClock
 
 # The most payments in one message. A payment's number is part of its id, which has room for eight digits.
 PAYMENTS_MAX: Final = 99_999_999
-# A message's MsgId is recorded once for each debtor account, up to this many, so that the records fit into one request.
+# A pain.001's MsgId is recorded once for each debtor account, up to this many, so that the records fit in one request.
 DEBTORS_MAX: Final = 1000
 ID_PREFIX: Final = "iso:"
 TX_PREFIX: Final = "tx:"
@@ -278,6 +278,8 @@ class IsoMessage:
         payment_id = uetr or _id_from_bank(read_agent(fields, "DbtrAgt"), transaction_id)
         if not payment_id:
             raise MessageError("CH21", "nothing identifies it: expected a UETR, or a TxId and a DbtrAgt")
+        # Record the MsgId only under the first debtor account. Unlike in a pain.001, a payment keeps its id in any
+        # message, so that id stops it from being paid again.
         if self._try_add_debtor(debtor) and not self.record_ids:
             self.record_ids.append(f"{ID_PREFIX}{debtor}:{self._digest}")
         identifiers = PaymentIdentifiers(payment_id, 0, "", *ids, self._settlement_due(fields))
@@ -300,7 +302,8 @@ class IsoMessage:
         # Without an id for the original payment, use a placeholder. submission.py then finds it by its metadata.
         target = target or "order:" + digest(f"{message_id}\0{end_to_end_id}")
         if not self.record_ids:
-            # A pacs.004 names no debtor account, so the account's part of the record's id stays empty.
+            # A pacs.004 names no debtor account, so the account's part of the record's id stays empty. To keep equal
+            # MsgIds of different senders apart, the digest covers the sending bank, or else the first return's target.
             sender = read_agent(header, "GrpHdr/InstgAgt") or target
             self.record_ids.append(f"{ID_PREFIX}:{message_digest(RETURN, f'{sender} {self.id}')}")
         return_id = read_id(fields, "RtrId")

@@ -163,12 +163,14 @@ class SimCluster:
     def _is_replacing(self) -> bool:
         """Return whether a spare is still replacing a voter, or a replacement still lacks its audit event.
 
-        The result is always False while a node has a corrupt disk.
+        A node with a corrupt disk stays down, and may hold up a replacement. So the result is then always False.
         """
         leader = leader_of(self.members) if self.world.layout.spares else None
         if leader is None or leader.process is None or any(member.is_corrupt for member in self.members):
             return False
         replica = leader.process.replica
+        # `replaces` marks a node that is taking another's place at an operator's request. A voter that is being
+        # replaced is first marked as a spare, and loses its vote only in the next configuration.
         is_begun = any(
             listed.replaces or (listed.is_voter and listed.is_spare) for listed in replica.raft.members.values()
         )
@@ -250,6 +252,7 @@ def restored_cluster(
         history_supply=first.history_supply,
     )
     cluster = SimCluster(world, rng)
+    # The new nodes run the imaginary next release, because the `upgrade` fault may move the first cluster to it.
     members = {
         name: Member(
             peer=peer_address(name),

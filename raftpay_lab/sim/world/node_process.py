@@ -87,6 +87,8 @@ class WatchedMachine(LedgerStateMachine):
 
     def apply(self, index: int, payload: bytes) -> list[Results]:
         if self._process.is_open:
+            # A synchronous backup promises that a failover keeps every applied entry, which this check verifies.
+            # `synchronous_term` is the term in which the backup became synchronous, or 0 while it is asynchronous.
             self._invariants.synchronous.note_applied(index, is_synchronous=self.synchronous_term > 0)
         results = super().apply(index, payload)
         self._invariants.applied(self._process, index, payload, results)
