@@ -68,6 +68,7 @@ class MemberAddresses(Protocol):
     # The addresses that used to belong to a member, but no longer do.
     former: set[str]
 
+    # The members of the clusters that have answered, and are neither standbys nor closed or replaced.
     @property
     def serving(self) -> set[str]: ...
 
@@ -114,8 +115,9 @@ class Router:
     def update_addresses(self, clusters: MemberAddresses) -> None:
         """Update the addresses to those of the current members, plus those that the user gave.
 
-        The addresses that the user did not give become the last resort. But if some of the user's addresses belong to
-        removed members, those become the last resort instead.
+        The user's choice of nodes comes first while all of them are still members, so the others are the last resort.
+        Once one of the user's nodes has been removed, that choice is out of date. The current members then rank
+        equally, and the removed ones are the last resort.
         """
         given_but_removed = clusters.former.intersection(self._given)
         self.addresses = [address for address in self.addresses if address not in clusters.former]

@@ -174,7 +174,8 @@ class RaftLog:
 
     def getRaftCommitIndex(self) -> int:
         # Every start begins at index 1, and learns the real commit index from the snapshot and the leader. A stored
-        # index could be ahead of a log that lost its tail, and one node could then commit alone (PySyncObj defect D16).
+        # index could be ahead of a log that lost its tail. With a stored 20 and a log that ends at 10, a leader would
+        # take its new entry 11 for committed, although no other node has it (PySyncObj defect D16).
         return 1
 
     def setRaftCommitIndex(self, commit_index: int) -> None:

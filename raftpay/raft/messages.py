@@ -4,7 +4,8 @@ On the wire, a message is an array whose first element is its tag. Unlike in PyS
 
 Some words that recur below:
 - A *configuration* is the list of the cluster's members, which is stored in the log (configurations.py).
-- A node's *incarnation* is the random id of its data directory. A new or rolled-back disk gets a new one.
+- A node's *incarnation* is the random id of its data directory. A new disk gets a new one, and so does a disk that is
+  found to be rolled back.
 - Two logs have *forked* if they have committed different entries, which a rolled-back disk can cause (forks.py).
 - A leader *steps aside* when it hands over because it is unhealthy (node_health.py).
 """
@@ -202,7 +203,8 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=18):
     cross_check: LeaderCrossCheck = LeaderCrossCheck()
     # The leader's round trip to a majority, to which all members adapt their timeouts (timing.py). 0 if not measured.
     round_trip_us: Count = 0
-    # The last committed entry that is fsynced on the leader's own disk.
+    # The last committed entry that is fsynced on the leader's own disk. The follower notes it in its `Watermark` of the
+    # leader, so that a later rollback of that disk can be noticed.
     synced_commit_index: Count = 0
     # Unused. Releases 0.4.0 and 0.5.0 have this field, so no other can take its place.
     is_busy: bool = False
@@ -352,9 +354,11 @@ class ReadIndex(Struct, frozen=True, array_like=True, tag=10):
 
     # Identifies the request. The reply repeats it.
     number: Count
-    # The follower's term and what it has applied. Releases before 0.5.0 send neither. The default term 0
-    # matches no leader's term, so such a request never counts as a confirmation of the leader (read_index.py).
+    # The follower's term. If it is the leader's, and the two nodes are a majority, the leader knows that it still leads
+    # without asking anyone (read_index.py). Releases before 0.5.0 omit it, and the default 0 is no leader's term.
     term: Count = 0
+    # What the follower has applied, or 0 from those releases. If that is too little for the read, the leader sends a
+    # heartbeat at once, which tells the follower what it may apply.
     applied_index: Count = 0
 
 
@@ -362,12 +366,15 @@ class ReadIndexReply(Struct, frozen=True, array_like=True, tag=11):
     """Answers a `ReadIndex` request, after the leader has confirmed its leadership."""
 
     number: Count
-    # The leader's commit index when it was asked, or 0 if the node does not lead.
+    # The leader's commit index when it was asked, not counting entries that still wait for a synchronous backup. It is
+    # 0 if the node does not lead.
     read_index: Count
     # True if a standby cluster may have taken over, and so may have newer state.
     is_fenced: bool = False
 
 
+# With a synchronous backup, a committed entry may be applied only once the backup target has it. The leader learns that
+# from its backup. Every other node learns it from this message: what one node was allowed to apply, all may apply.
 class Applied(Struct, frozen=True, array_like=True, tag=22):
     """Lets a peer apply the entries up to `index`, because the sender has applied them or begun to.
 

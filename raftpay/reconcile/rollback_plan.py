@@ -77,6 +77,9 @@ def _with_others(
     """Complete the plan with the sides that it does not start from, and the point up to which all sides agree.
 
     `state` is the ledger that the plan starts from, and `read` rebuilds the ledger of a side.
+
+    The plan's `shared_end` is the position to which readers rewind. Its `complete_until` is the time up to which the
+    ledger is known to have every acknowledged write, which the other sides can only make earlier.
     """
     shared_ends = []
     times = [plan.complete_until]
@@ -86,8 +89,8 @@ def _with_others(
                 # `lineage_start` is where readers rewound to after the ledger's previous loss, or else the start of its
                 # events. They are not sent back further than that.
                 shared_ends.append(max(end, lineage_start(state)))
-            # If the plan starts from the backup, a side counts here only if one of its events differs from the
-            # backup's.
+            # A plan that starts from the backup has the backup's `complete_until`. A side that merely has fewer or more
+            # events (`end` is None) does not contradict the backup, and leaves that time as it is.
             if not plan.backup_source or end is not None:
                 # The rollback may have come at any time after the last payment that the sides share.
                 times.append(last_shared_time(state.ledger, other.ledger))

@@ -167,7 +167,9 @@ def _with_unit_lookup(client: Client, read: _PageReader) -> _PageReader:
 def _read_page(client: Client, after: str, *, internal: bool, rewind: bool, wait_s: float) -> ChangePage:
     """Read the page after a cursor. `internal` includes raftpay's own events.
 
-    If a restore has lost the cursor's event, `rewind` continues after the last surviving one, instead of raising.
+    Without `rewind`, any cursor from before a loss raises CursorLost. With it, the nodes accept a cursor whose event
+    has survived (`rewinds`). They still refuse one whose event was lost, and this function then continues after the
+    last surviving event.
     """
     try:
         return client.changes_page(after, wait_s=wait_s, internal=internal, rewinds=rewind)
@@ -195,7 +197,8 @@ def _losses_between(page: ChangePage, cursor: str) -> list[Loss]:
 def _loss_line(loss: Loss, *, is_json: bool) -> str:
     """Return the line that announces a loss."""
     if is_json:
-        # Give the loss a cursor as `raftpay relay` does: the last surviving event's, with the restored ledger's prefix.
+        # Give the loss a cursor as `raftpay relay` does: that of the last surviving event, but with the new lineage.
+        # For example, `7f3a-1200-35` becomes `9c01-1200-35`.
         cursor = loss.rewind_to.replace(lineage_of(loss.rewind_to), loss.lineage, 1)
         event = Change(loss.sequence, cursor, _REWOUND, loss.time)
         return json_text(_change_json(event) | {"rewind_to": loss.rewind_to})

@@ -123,7 +123,8 @@ class LookupFile(ABC):
         """Ask the disk to prefetch the pages that hold all columns of the rows at `places`."""
         rows = len(self)
         sections = self.header.sections
-        # Prefetch only file sections where a row's offset can be guessed: those with hints, or evenly filled.
+        # Prefetch only the sections in which `_estimate_offset` can guess a row's offset. They either are evenly
+        # filled, or have *marks* in the header, which say what rows are at some points of the section.
         names = []
         for name, section in sections.items():
             is_evenly_filled = section.size > 0 and section.size >= _DENSE_BYTES * rows
@@ -132,7 +133,10 @@ class LookupFile(ABC):
         self._pages.hint_reads(self._estimate_offset(name, place) for name in names for place in places)
 
     def read_ahead(self, place: int, step: int) -> None:
-        """Ask the disk for some hundred rows from `place` on, in the direction `step`. This needs no lock."""
+        """Ask the disk for some hundred rows from `place` on, in the direction `step`.
+
+        This only advises the kernel. So, unlike a read, it may be called without holding `ReadCache.lock`.
+        """
         self._pages.read_ahead(self._start + self.header.sections["rows"].start + place * self.header.row_bytes, step)
 
     def _estimate_offset(self, name: str, place: int) -> int:

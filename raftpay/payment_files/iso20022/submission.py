@@ -78,6 +78,9 @@ async def _write_records(client: AsyncClient, message: IsoMessage, deadline_s: f
     # This lookup serves as an access check: it fails unless the caller's token covers all debtor accounts.
     await client.lookup_accounts(list(message.debtors), deadline_s=deadline_s)
     await open_register(client, deadline_s=deadline_s)
+    # Only a pain.001 can have several records: one for each debtor account, up to DEBTORS_MAX. Its payments' ids
+    # contain the first debtor, so they change if it is resent without that debtor. The other records then keep it from
+    # paying again.
     ids = message.record_ids
     reference = f"{message.content} {message.layout.kind} {message.id}"
     # Add metadata, which the payments need too, so that a cluster without it refuses before recording the MsgId.

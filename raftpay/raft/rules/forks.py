@@ -15,6 +15,10 @@ Say n1 and n2 commit entries 4 to 200 while n3 is down. Then n2 is restored from
    reaches it first, and sees its fork from the other as it catches up.
 5. If n1 has met only n2 and is down again, n2 *reports* the fork in its hello, so that n3 takes no payments either.
 
+This module only keeps the facts. The engine drops the messages of `peers`, and elections.py asks
+`lacks_committed_entry` before it supports a candidate. The server refuses payments and current reads while `evidence`
+is not empty (server/lifecycle.py).
+
 A fork is forgotten when the peer returns with a new data directory, or with a log that agrees.
 """
 
@@ -93,7 +97,11 @@ class Forks:
         self._is_too_far_ahead[peer] = own.last_index < outline.starts[0].first_index
 
     def forbids_snapshot_from(self, peer: str) -> bool:
-        """Return whether the peer may be on the other side of a fork, so that its snapshot could erase payments."""
+        """Return whether the peer may be on the other side of a fork, so that its snapshot could erase payments.
+
+        That is so if the log is known to have forked, and this peer is too far ahead for its outline to show its side.
+        It is only a suspicion, so it is not recorded as a fork, and it ends with the known forks.
+        """
         return self._is_too_far_ahead.get(peer, False) and bool(self.forked_members)
 
     def on_commit(self, old_commit_index: int) -> None:
