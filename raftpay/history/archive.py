@@ -12,7 +12,8 @@ files are ignored. *Derived* files (lookup files, catalogs and indexes) only spe
 segments if they are missing or corrupt.
 
 A *partial* archive also has segments that it knows only from their summaries (missing.py). Their files arrive later, in
-any order, and until then a read of one raises HistoryMissingError.
+any order, and until then a read of one raises HistoryMissingError. A file called the *marker* says that the archive is
+partial, and names the summaries and the segments' files.
 
 One thread writes (*seals*) segments. Other threads may read meanwhile, and see only the segments that are fully
 written.
@@ -392,7 +393,8 @@ class Archive:
         A segment that has arrived may have files with other bytes than the marker names (other_copies.py). Their sizes
         and digests are therefore taken from its lookup file.
         """
-        # An index file does not prove enough, because `take_in` deletes rejected segments but not their derived files.
+        # A segment has arrived if the key index covers it and its Parquet files exist. The index alone would not prove
+        # that, because `take_in` deletes the Parquet files of segments that it rejects, but not their index files.
         on_disk = set(self._names(chain.FOLDER))
         absent = []
         for number, segment in enumerate(marked):
@@ -483,7 +485,9 @@ class Archive:
             with closing(self._open(self.sealed.headers[number].manifest, ReadCache(0))) as lookup:
                 return lookup.moved()
         except PageDamagedError:
-            # The lookup file is damaged, so read the Parquet files. An account with only notes has no entries left.
+            # The lookup file is damaged, so read the Parquet files. *Notes* are rows that move no money, such as a
+            # freeze, and do not count. `starts` has the bounds of each account's range of rows, so the last line drops
+            # the accounts whose range is empty without their notes.
             segment, _ = self._segment(number)
             moves = without_notes(segment.moves, segment.transfers.numbers["flags"])
             return moves.accounts.compress(moves.starts[:-1] < moves.starts[1:])

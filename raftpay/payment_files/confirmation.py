@@ -75,6 +75,7 @@ def _advice_if_lines_are_left(version: FileVersion, overlap: Overlap, code: str)
     retry = "--retry-refused " if version.has_ids else ""
     what = "these are the same payments" if overlap.related else "it is the same file, corrected or extended"
     yield f"If {what}: {retry}--rest {code} pays what is left."
+    # Paying this file uses up unpaid ids of the unfinished related files, so that they cannot pay a shared line again.
     if overlap.unfinished:
         yield f"That stops {named_runs(overlap.unfinished)}. If it has other unpaid lines, run it again afterwards."
 
@@ -101,6 +102,8 @@ def _findings(
     shares = f"shares payments with {named_runs(overlap.related)}"
     if earlier:
         latest = earlier[-1]
+        # An unchanged file normally resumes its run (versions.py). It becomes its own earlier version if another file
+        # has taken over from that run and used up its unpaid ids.
         relation = "was stopped for another file as" if latest.content == version.content else "is another version of"
         also_shares = f", and {shares}" if overlap.related else ""
         yield (
@@ -112,6 +115,7 @@ def _findings(
     details = difference.shown if earlier else overlap.shown_left
     for text in (*overlap.shown, *details):
         yield f"  {text}"
+    # A run may still be going on unless all its lines were answered (`through_at`), or another file has taken over.
     if earlier and not earlier[-1].through_at and not earlier[-1].replaced_at:
         yield "The earlier version is unfinished, and another command may be paying it now."
 

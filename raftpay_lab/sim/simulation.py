@@ -238,6 +238,8 @@ class Simulation:
         run = self.plan
         sockets = self.sockets
         self.workload.split_lists(run.seed, sockets, self.trace)
+        # Workers pay nonstop, so that a leader waits for their next payments (group_commit.py). It does that only after
+        # a command that leaves no other in flight, as every command does under this setting.
         if self.cluster.world.settings.commit.commands_in_flight_max == 1:
             self.workload.add_workers(run.seed, sockets, self.trace)
         self.workload.add_applications(run.seed, sockets, self.trace)
@@ -385,7 +387,8 @@ class Simulation:
         if not has_taken_over():
             raise self.trace.violated("liveness", f"no takeover {within_s:g} s after the last fault{standby.states()}")
         cluster = standby.cluster or self.cluster
-        # A node must have noticed that its disk is an old copy, before it can count as healthy or as lost.
+        # One kind of fault replaces a node's disk with an old copy, and `is_busy` is true until the node has noticed
+        # that. Wait for it, because only then can the node count as healthy or as lost.
         self._pass_time(self.schedule.now_s + RECOVERY_S, lambda: not (self.faults.is_busy or cluster.faults.is_busy))
         if standby.is_used and lasting.is_old_site_silent:
             self.cluster.switch_off()

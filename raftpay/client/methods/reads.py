@@ -140,6 +140,9 @@ class ReadMethods(ClientCore):
         """Yield all accounts that match the query, in order of creation, page by page."""
         return async_items_of(self.list_accounts, query, how)
 
+    # Why `rewinds` is off by default: suppose that a reader has saved the cursor of event 10, acts on event 11, and
+    # crashes. If a restore then loses only event 11, the saved cursor survives, and the reader would never learn of the
+    # loss. So a loss ends all cursors, unless the reader declares with `rewinds` that it can cope with this.
     def changes(
         self,
         after: str | datetime = "start",
@@ -182,6 +185,7 @@ class ReadMethods(ClientCore):
         if isinstance(after, datetime):
             after = f"@{time_bound(after, 'after', is_end=False)}"
         # By default a long poll accepts data that is one second old, because it waits for newer events anyway.
+        # A request for "end" is no long poll: the node answers it at once, with the cursor of its current end.
         is_long_poll = wait_s and after != "end"
         default_read = 1.0 if is_long_poll and self._read == "linearizable" else self._read
         read = how.get("read", default_read)

@@ -15,6 +15,10 @@ The constructor of `TableSource` examines the whole table:
 `read` then converts one row at a time. Under the header `Payer;Payee;Betrag (EUR)`, the row `firm;ann;1.234,50` becomes
 debit_account firm, credit_account ann, amount 1234.50 and currency EUR. In this module, a row's `cells` are a list in
 the file's order, and its `fields` are a dict by raftpay's names for the columns.
+
+To recognise a file that another release has paid, `pay` must be able to read it as that release did. So
+`legacy_reading` returns a reader that parses as releases up to 0.2.0 did. `widest_reading` returns one that also yields
+the rows that this release leaves out, since the rules for totals have changed between releases.
 """
 
 import copy as copying
@@ -122,8 +126,8 @@ class TableSource(LineSource):
         if id_at is not None and may_lack_ids and column_key(columns.names[id_at]) != "id":
             del columns.places["id"]
         self.has_ids = "id" in columns.places
-        # Generated ids contain line numbers, which start at 2. So those of a table without a header (line 0) are
-        # shifted by 1.
+        # A generated id contains its payment's line number plus `shift`. A table without a header (`columns.line` is 0)
+        # is numbered as if it had one, so its first payment is number 2, like that of a table with a header in line 1.
         self.shift = int(columns.line == 0)
         self.lines = max(self.copy.lines if self._csv else 0, self._survey.last.line) + self.shift
         # Under other options, such as --map or --set, the same bytes are other payments.

@@ -275,7 +275,8 @@ class SimStandby:
             if process is not None and process.is_open
         ]
         self._follow_advice(cluster, " ".join(info.problem for info in followings if info is not None))
-        # A later command may have set the corrupted limit anew, which leaves nothing to notice.
+        # A later command may have overwritten the corrupted limit, which leaves nothing to notice. That shows when the
+        # two clusters have the same digest at the same log index.
         self._is_wrong = self._is_wrong and _newest_samples(cluster).isdisjoint(_newest_samples(self._first))
         self._schedule.after(RETRY_S, self._poll_status, cluster)
 
@@ -378,6 +379,8 @@ class SimStandby:
         # may stop at a gap in the log or miss the last blocks.
         if not self.is_restored and not keeps_lineage:
             raise self._trace.violated("a synchronous failover keeps the lineage", f"the standby opens with {epoch}")
+        # Check that the successor has all that the synchronous backup promised. It is excused if the store has lost an
+        # object, but not if it keeps the lineage, and so claims to have everything.
         if keeps_lineage or not self._backup.has_lost:
             self._first.world.invariants.synchronous.note_opened(epoch.index, keeps_lineage=keeps_lineage)
 
@@ -467,7 +470,7 @@ class SimStandby:
                 is_kept = survivor is not None and survivor.timestamp == original.timestamp
                 if survivor is None:
                     lost.add(original.id)
-                # An audit event's real time is in its id, because its `timestamp` is that of the previous log entry.
+                # An audit event's real time is in its id, because its `timestamp` is that of the previous row.
                 time = (
                     AuditRecord.of(original.id, original.reference).time
                     if original.debit_account == AUDIT_ACCOUNT
