@@ -138,7 +138,9 @@ def _split_by_side(logs: dict[Path, RaftLog]) -> list[dict[Path, RaftLog]]:
 
 
 def _have_forked(log: RaftLog, other: RaftLog) -> bool:
-    # A timed outline includes the time of the last committed command. It can show a fork without a shared index.
+    # A log's *outline* says where each of its latest terms begins (raft/outline.py). A timed one adds the time of the
+    # last committed command. That can show a fork even if the outlines share no index, because within one log an
+    # earlier entry never has a later time.
     if try_find_fork(log.timed_outline(), other.timed_outline()) is not None:
         return True
     if shared_indexes(log.outline(), other.outline()):

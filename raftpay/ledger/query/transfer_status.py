@@ -72,7 +72,8 @@ class TransferStatusReader:
             if row.flags & PENDING:
                 holds.append(row)
             elif not row.flags & VOID:
-                # The refunded amount is net: a refund that was reversed in turn does not count.
+                # The refunded amount is net: if 30 was refunded and 10 of that was reversed in turn, it is 20.
+                # `reversed_refunds` has the 10. For rows that have left memory it is only a cache, and may lack it.
                 if refunded := amounts.in_memory(row.row) - amounts.reversed_refunds.get(row.row, 0):
                     records[row.id] = replace(records[row.id], refunded=refunded)
                 if row.row < first_in_memory:
@@ -159,6 +160,7 @@ class TransferStatusReader:
     def _rows_from(self, first: int) -> tuple[Sequence[int], RowColumns] | None:
         """Return (row numbers, columns) of the first group of rows in memory with a hold from row `first` on."""
         transfers = self._tables.transfers
+        # `retained` has the holds that were still open when their blocks left memory. They precede all of `blocks`.
         if (part := transfers.retained.part_from(first)) is not None:
             return part.rows, part.cells
         for block in transfers.blocks:

@@ -124,8 +124,8 @@ class WatchedScrubbing(Scrubber):
         number = segment_number(name.rpartition("/")[2])
         if number is not None:
             self._check_segment(name, number)
-        # Files in the snapshots' FOLDER are not compared. Nor is a file whose correct content the disk does not know,
-        # as after a power cut during its repair.
+        # Files in the snapshots' FOLDER are not compared, because a damaged snapshot is replaced by taking a new one.
+        # Nor is a file whose correct content the disk does not know, as after a power cut during its repair.
         elif not name.startswith(FOLDER) and original is not None and disk.undamaged_bytes(name) is not None:
             self._check_same(name, original)
 
@@ -134,6 +134,7 @@ class WatchedScrubbing(Scrubber):
 
         Snapshots, and the table files that they rewrite from memory, are left out, because a damaged one can be
         replaced only after another entry is applied. So are journal segments that the next snapshot will make obsolete.
+        The table files `in_use` do count: the ledger reads those from the disk, so they are repaired from a peer.
         """
         archive = self._parts.archive
         damaged = self._sim_disk.damaged()

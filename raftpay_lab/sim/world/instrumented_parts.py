@@ -141,8 +141,11 @@ class WatchedRaft(RaftNode):
     def known_index(self, peer: str, incarnation: int) -> int:
         """Return the log index that this node knows `peer` to have on the disk with the id `incarnation`.
 
-        The result is 0 if the peer is disconnected, or was last seen with another disk.
+        If an old copy of that disk ends before this index, this node can tell that it was rolled back. Only committed
+        entries count. The result is 0 if the peer is disconnected, or was last seen with another disk.
         """
+        # The watermark has the highest committed index that this node has noted for the peer's disk. A leader may know
+        # more than it has noted so far, from what the peer has acknowledged.
         watermark = self._engine.membership.watermarks.of(peer)
         match_index = self._engine.match_index(peer) or 0
         if watermark.incarnation != incarnation or peer not in self._engine.state.connected_peers:
