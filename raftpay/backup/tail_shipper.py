@@ -227,8 +227,10 @@ class TailShipper:
     def _admit_applied(self, session: _Session, head: LogBlock | None) -> None:
         """Let this node apply the entries up to `head`, the last block outside the tail, without waiting for a release.
 
-        That is safe because such blocks contain only entries that some node has applied already. It is necessary
-        because after a restart, the node cannot repair the target until it has applied them.
+        That is safe because such blocks contain only entries that some node has applied already. It is necessary if the
+        target has lost its saved state or some entries, as nothing is released until they are shipped again. But
+        log_shipper.py ships only after it has compared `head` with this log, and for that the node must have applied
+        the entries of `head`. A node that has just restarted may not have.
         """
         if head is not None and self._is_current(session):
             self._check_is_own(head)
@@ -241,6 +243,7 @@ class TailShipper:
             raise _ForkError(block.last)
 
     def _find_head(self, near: int) -> LogBlock | None:
+        """Return the target's last block outside the tail, or None. `near` is a guess of where it ends, for speed."""
         return self._target.log().head(near)
 
     def _list(self) -> tuple[int, list[LogBlock]]:
@@ -266,7 +269,8 @@ class TailShipper:
             entries = journal.entries(session.next, self._raft.commit_index, bytes_max=READ_BYTES_MAX)
             assert entries[0].index == session.next > session.safe_index, "each entry is shipped once in a session"
             session.next = entries[-1].index + 1
-            # Upload even after a takeover: the successor can open sooner once it sees this ledger's closing entry.
+            # Upload even after another cluster has taken over. This cluster then logs an entry that closes its ledger.
+            # A successor that finds that entry in the target need not wait for this cluster's lease to end.
             await self._store(worker, entries)
             if await self._try_confirm_release(worker, session):
                 session.early[entries[0].index] = entries[-1].index

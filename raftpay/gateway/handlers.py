@@ -101,8 +101,9 @@ def check_outcome(call: ApiCall, outcome: Outcome[Result], *, flags: int = 0, is
         refused = refusal(
             outcome.result, reason=outcome.reason, flags=flags, is_transaction=is_transaction, is_repeat=call.is_repeat
         )
-        # Confirm to the sender of a repeat that it was handled as one, so that its refusal has spent no id.
-        # `retry` is "same_id" if an ordinary request would have spent it, and "new_id" if it was unusable already.
+        # The header confirms to the sender of a repeat that this refusal has not spent the id. An ordinary request
+        # would have spent it if `retry` is "same_id", and it was unusable already if `retry` is "new_id". The other
+        # refusals get no header: they spend no id even in an ordinary request.
         raise ProblemError(
             refused, {REPEAT: "true"} if call.is_repeat and refused.retry in ("same_id", "new_id") else None
         )

@@ -166,6 +166,8 @@ class RecentFiles:
 
     async def versions(self, run: FileRun) -> list[FileRun]:
         """Return the runs of all versions of this run's file, oldest first, freshly read from the ledger."""
+        # A history can also have runs that pay something else, such as wages.csv filled with next month's wages under a
+        # new --run name. The versions of the same payments share their `base`, the number of the first one's run.
         history = await self.register.runs_of(run.history)
         versions = [other for other in history if other.base == run.base]
         return versions or [run]

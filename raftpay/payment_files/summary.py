@@ -94,7 +94,8 @@ class Summary:
     report_trouble: str = ""
     # The number of lines that had no id of their own.
     made_ids: int = 0
-    # Whether the first build began to pay the file. If so, some of it was paid before `begun_at`.
+    # Whether the first build began to pay the file. It kept no record of files, so `begun_at` is then the time at which
+    # a later release took over, and some lines were paid before it.
     is_adopted: bool = False
     # A few phrases that tell the user how the file was interpreted.
     understood: list[str] = field(default_factory=list)

@@ -78,6 +78,7 @@ class AccountLister:
         parts = list[Sequence[int]]()
         end = first
         count = 0
+        # A `reference` gets here only if it is "", which selects the accounts without one. The index has no such key.
         has_filter = (query.currency, query.status, query.reference) != (None, None, None)
         # How many of the collected accounts are known to have the prefix. Without another filter, each is a match.
         prefixed_count = 0
