@@ -43,6 +43,7 @@ class WebhookEvent(Change, frozen=True, omit_defaults=True, gc=False):
     after: for a truncated event, the cursor before the event.
     """
 
+    # In `Change` this is a property, computed from the event's records. Here it has the value that the relay sent.
     is_internal: bool = False
     rewind_to: str = ""
     is_truncated: bool = False

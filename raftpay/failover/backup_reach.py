@@ -3,6 +3,9 @@
 `raftpay recover` calls `check_backup` for each backup target, both when it plans and when it executes the plan
 (quorum_loss.py). For example, if the best disk's log ends at entry 900 and the backup's at 950, the result is FURTHER.
 `obstacles` then lists that target as a reason not to recover from the disks.
+
+A backup stores the log in *blocks* of consecutive committed entries. A missing block leaves a *gap*, at which a replay
+of the log has to stop.
 """
 
 from collections.abc import Sequence
@@ -28,6 +31,7 @@ class BackupReach(StrEnum):
     """The target has no backup of this cluster."""
     FURTHER = "further"
     """The backup has log entries that the disks lack."""
+    # `check_backup` never returns this. quorum_loss.py puts it in place of FURTHER for the backup that its plan uses.
     SOURCE = "source"
     """The backup has log entries that the disks lack, and the recovery starts from it."""
     REPLACED = "replaced"
@@ -85,8 +89,8 @@ def _compare_with_disks(
     survey: DiskSurvey, backups: BackupRepository, history: BackupHistory
 ) -> tuple[BackupReach, str]:
     """Return how far the backup reaches beyond the disks, and a clause that says so to the operator."""
-    # `end` is the last entry that the backup should be able to restore. Its `last_index` is higher if blocks follow a
-    # gap.
+    # `end` is the last entry that the backup should be able to restore. With a snapshot at entry 800 and blocks for 801
+    # to 900 and 921 to 950, `history.end` is 900, and `history.last_index` is 950.
     end = history.end
     best = survey.best
     if history.successor:

@@ -280,7 +280,8 @@ class _PaymentIntake:
     async def _assign_final_ids(self, choice: RunChoice) -> None:
         """Parse the file for the last time, now that its run has begun, and give each paid line its payment's id."""
         self._paid = await self._register.paid(choice.run) if choice.run.listed else {}
-        # Spend this run's ids for the lines that other files have paid, or release 0.1.0 would pay them again.
+        # Release 0.1.0 would send the lines that other files have paid with this run's own ids, and so pay them again.
+        # Spend those ids, in case somebody resumes the run with that release.
         await self._register.record((own_id, "paid by another file") for own_id in self._paid)
         difference = await self._compare(choice, is_final=True)
         if difference.gone and difference.unpaid:
@@ -331,8 +332,10 @@ class _PaymentIntake:
         `choice` is the run that the file gets by its own bytes and name, and `as_version` the run that it gets in that
         history. Without --run, the file normally stays apart, and overlap.py compares the two line by line.
         """
+        # The file continues an earlier version already, or would get the same run either way.
         if choice.earlier or as_version.run == choice.run:
             return False
+        # A file that has a history of its own leaves it only to continue a version in the similar file's history.
         is_unknown_file = choice.run.number == 1
         if not (as_version.earlier or is_unknown_file):
             return False
@@ -347,6 +350,7 @@ class _PaymentIntake:
         checked = self._checked[-1]
         if earlier and earlier[-1].has_ids and await self._has_new_payments(earlier[-1], difference):
             # None of the file's ids has been paid, so these are new payments and not a version of the earlier file.
+            # `base` is the number of the first version's run, which is now this run itself.
             run = replace(run, base=run.number)
             earlier = ()
         if earlier:
@@ -390,7 +394,8 @@ class _PaymentIntake:
         if not difference.has_new_ids or difference.has_unanswered_id:
             return False
         is_repeated = difference.is_repeated
-        # The lines that an unfinished run has not sent are not in the ledger, so compare with its checksums too.
+        # `through_at` is 0 until every line of a run is answered. Until then some lines may not be in the ledger, so
+        # compare with the run's checksums too.
         if not last.through_at and (theirs := await self._register.sketch(last)):
             is_repeated |= self._checked[-1].sketch.repeats(theirs)
         return not (is_repeated and last.begun_at > await self._register.fetch_recent_cutoff_ns())
@@ -422,7 +427,8 @@ class _PaymentIntake:
             if recent.turn == turn or is_overtaken:
                 return None
             turn = recent.turn
-            # This follows `read`, so that a file with a recent version is compared by that version's checksums.
+            # A namesake is left out if `recent` has a version of the same payments. So add them only after `read`, or
+            # an old version's checksums could be compared in place of a recent version's.
             comparison.add_namesakes(namesakes)
             overlap = await comparison.overlap()
             await self._ask(choice, difference, overlap, repeats=repeats)

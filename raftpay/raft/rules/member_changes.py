@@ -141,8 +141,9 @@ class MemberChanges:
                 f"without {name}, {voter_count} voters are left, of which only {connected_count} can be reached and "
                 "have their data: the cluster would lose its majority. Bring one of the others back first"
             )
-        # A commit also needs the disks of a majority of the regular members, whether they vote or not. If that is more
-        # than a majority of the voters, enough learners must be available too.
+        # A commit also needs the disks of a majority of the *regular* members: all but spares and nodes that are still
+        # joining. So if two of three are learners because they lost their disks, the one voter cannot commit alone, and
+        # a learner must be available too.
         copies_min = len(regular_members(remaining)) // 2 + 1
         unavailable = self._replication.unavailable_followers()
         available = [other for other in remaining if other not in unavailable]
@@ -281,7 +282,8 @@ class MemberChanges:
         all_voters = voters(self._membership.members)
         complete_voters = [voter for voter in all_voters if not self._is_known_partial(voter)]
         has_one_copy_left = len(all_voters) > 1 and len(complete_voters) == 1
-        # A peer with all history up to `needed_index` has everything that this leader can lack.
+        # The learner is a second copy once it has all history up to `needed_index`. That entry is at or after the last
+        # snapshot that this leader loaded, and the leader can lack only history from before that snapshot.
         return has_one_copy_left and not history.has_up_to(name, history.needed_index)
 
     def _is_known_partial(self, name: str) -> bool:

@@ -526,6 +526,7 @@ class FaultInjector:
 
         def landed() -> None:
             member.has_stray_write = member.is_damaged = True
+            # If the node is starting now, its disk may differ from what it has read. This tells that start's checks so.
             member.stray_write_start = member.starts
 
         def end() -> None:
@@ -549,8 +550,10 @@ class FaultInjector:
     # ---- faults of memory, clocks and leadership
 
     def _alter(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        # `corrupt_balance` only counts the faults so far and the active ones. It demands that the node notices the
-        # change in time only if no other fault interferes.
+        """Flip a bit of a balance in a follower's memory. It must notice that in time, unless another fault interferes.
+
+        `corrupt_balance` watches the sizes of `coverage` and `_endings` to see if another fault strikes or is active.
+        """
         is_altered = self._may_damage(member) and corruption.corrupt_balance(member, rng, self.coverage, self._endings)
         return None if is_altered else self._miss()
 
