@@ -190,8 +190,8 @@ class Form(Protocol):
 class PaymentForm:
     """Turns each line of a payments file into a transfer. Without an id column, its id is "{run}:{line number}"."""
 
-    # The prefix of the generated ids: `FileRun.prefix`, or "" if the lines are only validated or get their ids
-    # otherwise.
+    # The prefix of the generated ids, "DIGEST:N": the digest of the file's first version, and the number of this run
+    # among the file's runs (`FileRun.prefix`). It is "" if the lines are only validated or get their ids otherwise.
     run: str
     # The currencies outside ISO 4217 that are accepted, or None to accept any.
     own_currencies: Collection[str] | None = ()
@@ -200,7 +200,8 @@ class PaymentForm:
     # If set, this function generates the id of every line that has no id column or an empty id field.
     make_id: MakeId | None = None
     # Maps a line's number to the number that ends its generated id. It is called once per line, in order. The default
-    # leaves the number unchanged.
+    # leaves the number unchanged. But a table without a header is numbered as if it had one, and a copy of an earlier
+    # file takes that file's line numbers, so that its payments get the same ids.
     number: Callable[[int], int] = int
     # The number of lines so far that had no id of their own.
     made_ids: int = 0

@@ -238,7 +238,9 @@ class HistoryFetcher:
 
     def note_snapshot_loaded(self) -> None:
         """Start fetching what a new snapshot lacks, and stop waiting for an entry that the snapshot has replaced."""
-        # The engine counts the snapshot as applied right after this call, and the leader's commit index is no lower.
+        # `needed_index` must be at or after the new snapshot's last entry, so that a peer with all history up to there
+        # has everything that this node lacks. The applied index will not do, because the engine moves it to the
+        # snapshot only after this call. The leader's commit index has reached the snapshot already.
         self._raft.history.needed_index = self._raft.leader_commit_index or 0
         self._loop.call_soon(self._end_wait)
         self.look()

@@ -147,6 +147,9 @@ class AdminMethods(ClientCore):
 
         Returns the ledger's time, and a result number for each event.
         """
+        # `planned_at` is the ledger's time when the steps were planned. If another replay has taken effect since, no
+        # step is applied, and every result is STALE (ledger/rules/replays.py). To send a plan in several calls, pass
+        # the time that each one returns to the next.
         return await self._ask(Operations.replay, ReplayRequest([*steps], planned_at))
 
     async def admit_writes(self, *, deadline_s: float | None = None) -> None:

@@ -350,8 +350,11 @@ def _match_similar_names(columns: ColumnMapping, options: PayOptions) -> None:
     known = _own_column_names(columns.form)
     keys = [_key_without_unit(name, aliases) for name in columns.names]
     for name in dict.fromkeys([*known, *aliases]):
-        # Try aliases unless --set supplies the value (currency excepted), or the header has all of raftpay's own names.
-        # Earlier releases ignored such a header's other columns, and the same command must still pay the same.
+        # Aliases are not tried in two cases:
+        # - --set supplies the value. But a column such as "Währung" is read even with --set currency=EUR, so that a
+        #   line in another currency is rejected.
+        # - The header has all required columns under raftpay's own names. Earlier releases ignored such a header's
+        #   other columns, and the same command must still pay the same.
         is_set = name in options.layout.set and name != "currency"
         if not is_set and not columns.is_documented:
             wanted_keys = [column_key(name), *aliases.get(name, ())]
@@ -498,8 +501,9 @@ class UnknownColumn:
     alias_of: str | None
     # The absent column of raftpay that has a similar name, or None.
     similar: str | None
-    # Whether the file would be accepted despite this column if the user gave any --map. That is never so with --ignore,
-    # or for a name that looks misspelt or like "due date". unused_columns.py still inspects the column's cells.
+    # Whether giving --map, for whichever column, would make the file acceptable despite this one. A user who maps
+    # columns need not list the others, whose cells unused_columns.py still inspects. But a user who gives --ignore must
+    # list them all, and --map never excuses a name that looks misspelt or like "due date".
     is_waived_by_map: bool
 
 

@@ -35,7 +35,8 @@ class Applier:
         self._gate = gate
         self.prepare = prepare
         self.apply = apply
-        # The commit index when `advance` last ran. Entries up to this index are applied without waiting for a tick.
+        # The commit index when `advance` last began a slice. A follower usually lets entries collect until its next
+        # tick, but once it has begun, `Engine.should_apply_now` has it go on, slice after slice, up to this index.
         self.due_index = 0
         # True while the state machine is preparing the next entry, which can take several calls of `advance`.
         self._is_preparing = False
@@ -71,8 +72,9 @@ class Applier:
         last = state.commit_index
         if first > last:
             return
-        # The gate holds entries back for the synchronous backup. Ask it even during a pause, so that the entry is
-        # backed up and the followers can apply it. A leader that stays behind them hands over (`stuck` in reasons.py).
+        # The gate holds an entry back until the synchronous backup has it, and asking the gate requests that backup.
+        # So ask even during a pause, or a paused leader would hold up its followers too. If they apply the entry and
+        # the leader still cannot, it hands over its leadership (`stuck` in leadership/reasons.py).
         if not self._gate.try_admit(first) or self.is_paused:
             return
         self.due_index = last

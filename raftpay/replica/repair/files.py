@@ -86,8 +86,9 @@ class FileFetcher:
         """Fetch the peers' newest snapshot that covers entry `index` and whose files can be fetched too, if any."""
         offers = [(last, peer) for peer in self._peers.reached for last in await self._peers.list_snapshots(peer)]
         for last, peer in sorted(offers, reverse=True):
-            # Fetch nothing if a peer knows that this disk was rolled back to an old copy. A newer snapshot would hide
-            # the rollback from the node, which may have forgotten its votes.
+            # Fetch nothing if this disk was rolled back to an old copy, and so may have forgotten votes. The node finds
+            # that out because a peer remembers a higher term or index than the disk holds. A newer snapshot would raise
+            # both, and hide the rollback.
             if last.log_index < index or self._peers.is_old_copy:
                 return
             if await self._try_fetch_snapshot(peer, last):
@@ -101,8 +102,9 @@ class FileFetcher:
         with suppress(CorruptionError):
             is_here = await self._try_download(peer, snapshot_name(*last), _SNAPSHOT_BYTES_MAX, _SNAPSHOT_PART_NAME)
             if is_here and await self._try_fetch_named_files():
-                # Raise this node's term before the snapshot is installed. raft/outline.py relies on a node's term being
-                # at least the term in which its entries were committed.
+                # Adopt the peer's term before the snapshot is installed, because the entry `last` may have been
+                # committed in a later term than its own. A node's term must be at least the one in which its entries
+                # were committed, or raft/outline.py could take a deposed leader's uncommitted entries for a fork.
                 term = max(last.term, self._peers.term_of(peer))
                 if term > hard_state.term:
                     hard_state.save(term, None)  # This node has cast no vote in that term.

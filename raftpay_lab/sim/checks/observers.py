@@ -44,14 +44,20 @@ _EVENTS_PROPERTY: Final = "the events are those of the log"
 
 
 def may_recur(change: Change, losses: list[Loss]) -> bool:
-    """Return whether this event of a restored ledger may rightly equal a lost event in all but its cursor."""
+    """Return whether this event of a restored ledger may rightly equal a lost event in all but its cursor.
+
+    Such a match normally shows that the event has survived, and that the reader was wrongly told to undo it.
+    """
     if change.kind == "account.opened":
-        # Each ledger opens the audit log's accounts at its first admin action, with the time of the newest account.
+        # A ledger creates the audit log's accounts at its first admin action, with the time of the newest account. If
+        # that action was lost, the restored ledger creates them again, and can give them the same time as before.
         return change.account_id.startswith(SYSTEM_PREFIX)
-    # An admin action can also recur if it ran on the restored ledger before that was opened. If the ledger wrongly
-    # expected to have lost nothing, the action got a cursor of the old lineage. Its reader is later rewound like all
-    # others, and reads the action again. Before the opening, each action advances the ledger time by one nanosecond,
-    # so such an action is as many nanoseconds after the loss as it is events after it.
+    # A restored ledger records admin actions even before `raftpay open`. If it expects to have lost nothing, their
+    # cursors continue the old cluster's lineage. Should the opening find a loss after all, every event since the
+    # restore gets a cursor of a new lineage. A reader that has read such an action is rewound, and reads it again.
+    #
+    # Such an action is recognised by its time, because until the opening each action advances the ledger's time by just
+    # one nanosecond. If the last surviving event is number 10 at the time 1000, then number 12 has the time 1002.
     precedes_opening = any(0 < change.time - loss.time == change.sequence - loss.sequence for loss in losses)
     return change.kind == "admin.acted" and precedes_opening
 
