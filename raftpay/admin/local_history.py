@@ -147,9 +147,10 @@ def known_history(
     """
     cluster_id, _ = read_identity(path)
     check_complete(RealDisk(path), path, READER_ADVICE)
-    # `forked_peers` lists the peers whose logs this node has found to differ from its own. That is a *fork*.
-    # After a fork, no leader can say what was acknowledged, and the operator compares the sides to find a stray copy.
-    # So no entry is held back for the backup: without its last payments, this side could be taken for that copy.
+    # The log has *forked* if this node and a peer have committed different entries at one index. The operator then
+    # queries both sides, and may drop a side that has no real payments of its own (docs/runbook.md). So the whole log
+    # is read, even entries that may still wait for the backup. Without them, a side with real payments could seem
+    # safe to drop.
     reads_all = committed_index is None and bool(forked_peers(path, cluster_id))
     # A running node may change its files during a replay, so a replay that reports problems is tried again.
     for _ in range(_TRIES_MAX):

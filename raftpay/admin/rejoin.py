@@ -3,8 +3,9 @@
 First all nodes check that they may rejoin. Then all restore the live ledger. Only then does any node move its old data
 aside (failover/rejoin.py). No progress is stored here: a repeated command asks the nodes how far they have got.
 
-A node's new data is never restored twice for the same member list. The node would forget its votes without its peers
-noticing, and could vote twice in one term.
+Once a node has run on its new data, that data must not be restored again for the same member list. The node would
+forget its votes without its peers noticing, and could vote twice in one term. So a repeated command either resumes the
+earlier attempt without restoring anything (`_resumable_id`), or restores all nodes for a new member list.
 """
 
 import time
@@ -63,6 +64,7 @@ class SiteRejoin:
         live_id, index = min((state.live, state.index) for state in states.values())
         if not (new_id := self._resumable_id(states)):
             say(f"Each node restores the ledger up to log entry {index:,}, beside its old data.")
+            # `first_members` draws a new random id for each data directory, so each attempt has its own member list.
             members = encode_members(first_members(self._config))
             prepare = Rejoin("prepare_lazily" if is_lazy else "prepare", identity, live_id, index, members)
             self._ask_all(prepare)
@@ -107,6 +109,7 @@ class SiteRejoin:
                 # A reply of None means that the node is still at work, as during a restore. The deadline starts anew.
                 if (state := decode_value(Operations.rejoin.reply_decoder, answer.result)) is None:
                     last_progress_s = time.monotonic()
+                # `follows` means that the node's data comes from the live ledger, and it knows which backup to follow.
                 elif request.step != "commit" or state.follows:
                     return state
                 why = "it is still fetching the ledger from the other nodes"

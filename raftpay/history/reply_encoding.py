@@ -55,8 +55,11 @@ class ReplyEncoding(Struct, frozen=True):
     # These return the msgpack of a value date and of stored metadata.
     encode_date: Callable[[int], bytes]
     encode_metadata: Callable[[str], bytes]
+    # Takes an account's id and a prefix, and says whether a caller that is limited to that prefix may see the account.
     is_in_prefix: Callable[[str, str], bool]
+    # A row that debits this account belongs to the audit log. Its metadata is internal, and is left out of replies.
     audit_account: str = AUDIT_ACCOUNT
+    # A row that debits this account is a record of `raftpay pay`. Python decides whether a limited caller may see it.
     files_account: str = FILES_ACCOUNT
 
 

@@ -58,8 +58,10 @@ class Takeovers:
         text = f"{taker.history} {taker.number} {is_copy:d}"
         key = digest(text)[:12]
         notes = [(f"file:{key}:successor", text), (f"file:{run.prefix}:by:{key}", _TAKEOVER)]
-        # The time of the first record becomes `run.replaced_at`. Of the two notes, the first names the taker. A search
-        # finds the second, whose id has the run and the key of the first.
+        # Three records are written, each as an id and a text:
+        #   file:RUN:replaced    is stored only at the run's first takeover, and its time becomes `run.replaced_at`;
+        #   file:KEY:successor   names the taker;
+        #   file:RUN:by:KEY      has a fixed text, so that a search finds it and learns KEY from its id.
         await self._register.record([(run.replaced_record_id, ""), *notes])
 
     async def unsettled_runs(self, sketch: Sketch) -> list[FileRun]:
@@ -116,7 +118,10 @@ class Takeovers:
         return takers
 
     async def _search_takeovers(self, run: FileRun) -> list[RunHit]:
-        """Search for the records of the run's takeovers. The node needs the ledger's transfers since the first one."""
+        """Search for the records of the run's takeovers.
+
+        The search begins at the time of the first takeover, so the node that answers needs no older history.
+        """
         if not run.replaced_at:
             return []
         hits = await self._register.search(_TAKEOVER_ID, _TAKEOVER, time_from=run.replaced_at)
@@ -150,9 +155,12 @@ def _is_settled(run: FileRun, takers: Sequence[_Taker]) -> bool:
 def _is_latest_stopped(takers: Sequence[_Taker]) -> bool:
     """Return whether the latest taker was stopped before it ended. `takers` are ordered newest first.
 
-    A stopped taker no longer counts if it was itself taken over, and another of the takers has ended since.
+    A stopped taker no longer counts if it was itself taken over, and another of the takers has ended since. For
+    example, a.csv and then b.csv take over from june.csv, and both are stopped. If a.csv is run again, takes over from
+    b.csv and ends, then b.csv no longer counts as stopped.
     """
     if not takers or takers[0].ended_at:
         return False
     ended_at = max(taker.ended_at for taker in takers)
+    # The slice has the latest taker's newest run, or is empty if that taker never began.
     return not any(0 < run.replaced_at < ended_at for run in takers[0].versions[-1:])

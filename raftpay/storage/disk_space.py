@@ -88,7 +88,8 @@ class SegmentAllocator:
             if self.is_full:
                 # Test for space by really allocating a segment, because the reported free space ignores quotas.
                 _, self._preparation = self._take_ordinary(name, size)
-            # Do not recreate a missing reserve file, because the directory may have been replaced.
+            # A missing reserve file may mean that the data directory was deleted or replaced while the node runs. The
+            # path may then lead to a directory that is not this node's, so do not create the file there.
             elif self._disk.exists(RESERVE_NAME):
                 try_refill_reserve(self._disk, self._reserve_bytes)
 

@@ -122,8 +122,9 @@ class AccountHistories:
         debits_pending, debits_posted, credits_pending, credits_posted = self._accounts.balance_columns()
         columns = (block.debits, block.credits, block.flags, block.amounts, block.target_amounts)
         for row, (debit, credit, flags, amount, reserved) in enumerate(zip(*columns, strict=True), block.first):
-            if flags == NOTE:
+            if flags == NOTE:  # A note moves no money, and is in no account's history.
                 continue
+            # Views of earlier moments need an account's old values, so it is saved before any change (accounts.py).
             self._accounts.save(debit)
             self._accounts.save(credit)
             # A row with none of the flags in KINDS is an ordinary payment, which only adds to the posted balances.

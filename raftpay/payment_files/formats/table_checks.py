@@ -38,7 +38,7 @@ class TableChecks:
         self._options = options
 
     def check_titles(self) -> None:
-        """Refuse a row above the header that looks like data, which happens when the header is sorted too."""
+        """Refuse a row above the header that looks like data, as when a table was sorted together with its header."""
         for line, cells, problem, _ in self._columns.titles:
             if problem or not self._is_title(cells):
                 raise ConfigError(
@@ -80,6 +80,7 @@ class TableChecks:
         """Refuse a file that may be truncated: it has no final line break, and its last field may be cut short."""
         # `tail` is the file's last character, or "" if the file ends with a line break.
         line, cells, _, tail = self._survey.last
+        # `complete` is the option --complete. `is_lenient` is set only for old programs that call legacy_api.py.
         if not tail or self._options.layout.complete or self._options.is_lenient:
             return
         is_last_cell_whole = tail == '"' or self._is_last_cell_whole(cells)
@@ -126,6 +127,8 @@ class TableChecks:
         """Refuse a table that may have its amounts in cents, unless the amounts or the options settle that."""
         columns = self._columns
         layout = self._options.layout
+        # The unit is known if an amount has decimals, if the user has named the decimal mark, if the column is
+        # `amount_minor` (MINOR), or if the user has chosen the column of amounts with --map.
         is_settled = self._survey.has_fractions or layout.decimal or columns.amount in (MINOR, *layout.map)
         if columns.is_stripe and not is_settled:
             name = columns.names[columns.places["amount"]].strip()

@@ -178,6 +178,7 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     @property
     def weight(self) -> int:
         """Return how much of a command's capacity this request takes, measured in events."""
+        # A KiB of unusually large metadata counts as one event. So 10 transfers that store 40 KiB weigh 40.
         rows = self.event_count + self.successors
         return max(rows, self.heavy_kib) if self.heavy_kib else rows
 
@@ -506,8 +507,8 @@ def check_legs(transactions: _Encoded) -> None:
 def check_rows(event_count: int, successors: int) -> None:
     """Raise TooLargeError if a request could create more than BATCH_EVENTS_MAX rows in the ledger.
 
-    Each row can carry metadata of the maximum size, so more rows could exhaust a node's memory. If they were all
-    linked, they would also need a larger page than clients accept.
+    Each row can carry metadata of the maximum size, so more rows could exhaust a node's memory. The rows may also form
+    one linked chain, which the change feed never splits between pages. That page would be larger than clients accept.
     """
     if event_count + successors > BATCH_EVENTS_MAX:
         twice = f". The {successors} with ADJUST or KEEP_REST count twice" if successors else ""
