@@ -342,6 +342,24 @@ def test_a_decision_ends_with_its_gravest_reason(tmp_path, lost, since, why):
     assert rows(files.decisions)[-1]["why"].endswith(why)
 
 
+@pytest.mark.parametrize("step", [1, -1], ids=["lost leg first", "lost leg last"])
+@table(
+    "leg, then, since",
+    {
+        "its id is taken": (OTHER, [], [OTHER]),
+        "its hold was released": (replace(OTHER, flags=Flag.PENDING), [Transfer.void("void", "other")], []),
+    },
+)
+def test_a_payment_waits_for_a_transaction_of_which_only_one_leg_is_owed(tmp_path, leg, then, since, step):
+    legs = [Transfer("top-up", "bank", "ann", 50), leg][::step]
+    lost = [CreateTransactions([Transaction("x", legs)], "app"), *then, Transfer("spend", "ann", "ben", 150)]
+
+    files, _ = write(tmp_path, *parted(lost, since))
+
+    assert places(files)[-1] == "manual spend"
+    assert "It must come after top-up" in rows(files.decisions)[-1]["why"]
+
+
 def test_only_the_open_hold_of_a_limited_token_must_be_sent_by_that_token(tmp_path):
     shop = AuditEvent("root", "add_access shop", Access("shop", "payer", b"1", "d"))
     lost = CreateTransfers([OTHER, replace(OTHER, id="hold", flags=Flag.PENDING)], "shop")
