@@ -18,6 +18,7 @@ from raftpay.ledger.types import Step
 from raftpay.server.node import Node
 from tests.backup.states import saved_states
 from tests.failover.standby_pair import Both, has, pay, stop_shipping, take_over
+from tests.reconcile.commands import raftpay
 from tests.server.cluster import STEADY, Cluster, backup_to
 from tests.server.restores import RunCluster, restored, running
 from tests.waiting import until
@@ -104,6 +105,20 @@ async def test_a_switch_loses_nothing(both: Both) -> None:
         await until(lambda: all(node.replica.machine.epoch.successor for node in old.nodes.values()))
         assert (await client.refusal("lookup_transfers", ["t0"]))[0] == "unavailable"
         assert (await client.refusal("open_books"))[0] == "invalid"
+
+
+@pytest.mark.parametrize("command", ["history", "statement"])
+async def test_a_report_follows_a_switch_if_it_has_the_addresses_of_both_clusters(both: Both, command: str) -> None:
+    async with both() as (old, _, standby):
+        new = await standby.client(await standby.leader())
+        await take_over(new)
+        await pay(new, "paid-after")
+        options = [f"--address={address}" for one in (old, standby) for address in one.config.client_addresses]
+
+        done = await asyncio.to_thread(raftpay, command, "alice", "--deadline=5", *options)
+
+        assert done.exit_code == 0, done.output
+        assert "paid-after" in done.stdout
 
 
 def waiting_reads(node: Node) -> list[Iterator[None]]:

@@ -184,7 +184,7 @@ def statement(
         raise click.UsageError(f"--json and --format {form} cannot be combined")
     # By value date, this only checks the dates. The period is made below, once the ledger's UTC offset is known.
     time_range = parse_period(begin, end) if by == "value" else parse_period(*in_zone(settings, zone, begin, end))
-    with open_client(settings) as client:
+    with open_client(settings, follows_switch=True) as client:
         account = client.lookup_accounts([account_id])[0]
         if account is None:
             return report_not_found("account", account_id, settings)

@@ -7,8 +7,7 @@ A hold that was adjusted or partly captured has several rows in the ledger: late
 (`is_successor`), and `hold_id` links them to the original hold. `history` shows each of these rows, while the table of
 `search` shows a hold once, in its current state.
 
-`holds` and `search` open their client with `follows_switch`, so it also finds a standby that has taken over, if
---address lists it.
+With `follows_switch`, the client also finds a standby that has taken over, if --address lists it.
 """
 
 from collections.abc import Iterator
@@ -111,7 +110,7 @@ def history(
         direction=direction or "",  # type: ignore[arg-type]  # a Choice of these
         newest_first=not oldest_first,
     )
-    with open_client(settings) as client:
+    with open_client(settings, follows_switch=True) as client:
         record = client.lookup_accounts([account_id])[0]
         if record is None:
             return report_not_found("account", account_id, settings)
