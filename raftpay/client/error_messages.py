@@ -134,15 +134,19 @@ def rejection_of(error: RpcError, *, method: str, address: str) -> Rejected:
         first_clause = text.partition(";")[0]
         text = f"{address} runs a release that lacks this feature: upgrade all nodes first ({first_clause})"
         return Rejected(text, code="unsupported")
+    # `error.code` is the protocol's broad kind of error, such as "invalid". `error.reason` is the finer cause, such as
+    # "cursor", and becomes the exception's `code`. Older nodes send no reason or field, so derive any that is missing.
     error = with_reason_and_field(error)
     # The protocol says "events" where the caller's argument is named after the method, such as "transfers".
-    # For example, "events[2].amount" in "create_transfers+echo" becomes "transfers[2].amount".
+    # For example, "events[2].amount" in "create_transfers+echo" becomes "transfers[2].amount". The suffix "+echo"
+    # only asks for the stored records in the reply.
     argument = method.removeprefix("create_").partition("+")[0]
     field = re.sub("^events", argument, error.field)
     # A restore has lost the caller's cursor in the change stream, and the node says where to go on.
     if isinstance(error.rewind, tuple):
         cursor, sequence = error.rewind
         return CursorLost(text, field=field, rewind_to=cursor, sequence=sequence)
+    # The cursor is invalid here too, but the node names no event to go back to, as for a cursor of another ledger.
     if error.reason == CursorLost.code:
         return CursorLost(text, code=error.reason, field=field)
     return Rejected(text, code=error.reason, field=field)

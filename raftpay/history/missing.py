@@ -147,6 +147,8 @@ class MissingSegments:
             members = [(number, summaries[number].ids) for number in numbers[first : first + _BLOCK_SEGMENTS]]
             self._blocks.append(_Block(members, RangeUnion(id_range for _, ranges in members for id_range in ranges)))
         # Two filters for the ids of all segments: `_union` has all their ranges, and `_bounds` is coarser but faster.
+        # Ids are compared only within a *family*: UUIDs of version 7 are one, and other ids are grouped by length.
+        # `widest` merges each family's ranges into one, from its least id to its greatest.
         self._union = RangeUnion(id_range for block in self._blocks for id_range in block.union.ranges)
         self._bounds: Bounds = widest({family: (least, greatest)} for family, least, greatest in self._union.ranges)
 
@@ -185,7 +187,9 @@ class MissingSegments:
     def suspects(self, ids: Sequence[str]) -> list[str]:
         """Return those `ids` that may be in a missing segment.
 
-        Ids that rise over time lie above `_bounds`, and are ruled out as quickly as the index rules them out.
+        One fast pass drops the ids outside `_bounds`, such as a new id from a rising series that sorts after all old
+        ids of its family. Only the rest are looked up in `_union`, one by one. Neither filter shrinks as segments
+        arrive, so a suspect may be in no missing segment. `with_ids` tells which segments to wait for.
         """
         # With None for the places to test, all ids are tested.
         places = places_within(PackedKeys.of(ids), None, self._bounds) if self._count else ()

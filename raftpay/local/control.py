@@ -126,8 +126,8 @@ def listen(directory: Path) -> socket.socket:
 def send(directory: Path, request: ControlRequest, *, timeout_s: float = ANSWER_TIMEOUT_S) -> ControlReply:
     """Send a request to the supervisor of a directory, and return its reply.
 
-    Raises LocalClusterError if no supervisor runs there or it refuses, and ConfigError if the request names an unknown
-    node.
+    Raises LocalClusterError if no supervisor runs there or it refuses, and ConfigError if the request itself is
+    invalid, for example because it names an unknown node.
     """
     try:
         with socket_path(directory) as path, socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:

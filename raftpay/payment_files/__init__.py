@@ -14,7 +14,7 @@ The package's own terms (docs/internals/payment-files.md has the rules):
 - A *run* is the register's record of paying one version of a file. The option --run gives such runs a name.
 - A *sketch* has six bytes of checksums for each payment of a file, by which overlapping files are found.
 - A file *takes over* from another by spending the ids of that file's unpaid lines, and paying the shared lines itself.
-- *The first build* is commit a4edf80, which came before the final release 0.1.0.
+- *The first build* is commit a4edf80, which came before release 0.1.0.
 
 `raftpay pay`, `raftpay account load` and the demo use the names exported here. They are imported on first use, because
 workers and other commands need few of these modules.

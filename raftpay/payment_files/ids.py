@@ -10,7 +10,7 @@ With --key, the id comes from the --run name and the line's key alone (`KeyedIds
 An id that the ledger has refused can never be used again. `--retry-refused` derives the next id from the refused one.
 So each line has exactly one usable id, however often and by whomever the file is run.
 
-`LegacyIds` reproduces the ids of *the first build*, a version of raftpay from before the final release 0.1.0. Ledgers
+`LegacyIds` reproduces the ids of *the first build*, a version of raftpay from before release 0.1.0. Ledgers
 contain payments with these ids, so the formula must not change. In the formula, `name` is the value of --run, or else
 the file's name without its folder, and "person" is BLAKE2's personalisation string:
 

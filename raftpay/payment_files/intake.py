@@ -11,7 +11,7 @@ The ids come from the file's *run*, the record of paying one version of the file
 - A file *takes over* from another by spending the ids of that file's unpaid lines, and paying the shared lines itself.
 - A *turn* is a numbered record that a run writes as it begins. Only one run gets each number, so the loser of a race
   notices the winner.
-- *The first build* is a version of raftpay from before the final release 0.1.0, which recorded no runs.
+- *The first build* is a version of raftpay from before release 0.1.0, which recorded no runs.
 
 These are the cases for a CSV file or a workbook. "Asks" means that a ConfigError lists the lines and the user's
 options. A row that begins with "..." is a special case of the last row above it that does not.

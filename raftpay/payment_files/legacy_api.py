@@ -1,6 +1,6 @@
 """Provides the Python API for paying files that the first build documented as `raftpay.ops.pay`.
 
-*The first build* is a version of raftpay from before the final release 0.1.0. New programs should use
+*The first build* is a version of raftpay from before release 0.1.0. New programs should use
 `raftpay.payment_files`. This module is more lenient by default: malformed lines are reported while the other lines are
 paid, a line's id may be empty, and any currency code is accepted. If a file is submitted again, the summary counts all
 its lines again, and its new lines are paid without asking.

@@ -1,7 +1,7 @@
 """Keeps `raftpay pay` from paying again what an older release of raftpay has paid. intake.py calls this module.
 
 A *run* is the record of paying one version of a file, in the *register* of files that the ledger holds. *The first
-build* is a version of raftpay from before the final release 0.1.0. Programs written for it use legacy_api.py, which
+build* is a version of raftpay from before release 0.1.0. Programs written for it use legacy_api.py, which
 sets the option `is_lenient`. With that option, a file that the first build began is continued without a confirmation.
 
 | release | what it did differently |

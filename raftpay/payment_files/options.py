@@ -1,6 +1,6 @@
 """Defines the options of `raftpay pay` and `raftpay account load`, and the clocks by which dates are checked.
 
-*The first build*, for which two options exist, is a version of raftpay from before the final release 0.1.0.
+*The first build*, for which two options exist, is a version of raftpay from before release 0.1.0.
 """
 
 import time

@@ -11,7 +11,7 @@ A *run* is the record of paying one version of a file, and a file's runs form it
 paid (run 1), corrected (run 2), and filled with next month's wages under a new --run name (run 3). Runs 1 and 2 are
 versions of the same payments, a *family*, and run 3 begins another. A *sketch* has short checksums of each payment of a
 run. A *mark* is a hash by which a similar file is found (`MinHashes`). *The first build* is a version of raftpay from
-before the final release 0.1.0, which wrote no records.
+before release 0.1.0, which wrote no records.
 
 Below, CONTENT is the digest of a version's bytes, HISTORY is that of the first version, and N is a run's number. An id
 that ends in 1, 2, 3 … belongs to a list that is spread over as many records as it needs:

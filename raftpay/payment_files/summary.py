@@ -1,6 +1,6 @@
 """Defines the results that `raftpay pay` reports: the answer to one batch, and the summary of a whole file.
 
-In this module, a *run* is one execution of the command. *The first build* is a version of raftpay from before the final
+In this module, a *run* is one execution of the command. *The first build* is a version of raftpay from before
 release 0.1.0, and an *event* is the transfer or account that a line was parsed into.
 """
 
@@ -68,6 +68,7 @@ class Summary:
     seconds: float = 0.0
     # The longest time between two answers, or from the start to the first answer.
     longest_gap_s: float = 0.0
+    # How many of the worker processes that send the batches died and were replaced.
     workers_replaced: int = 0
     # How the run ended: "done", "stopped", "no_majority", "refused" (the cluster takes no more requests from this
     # client) or "done_before" (an earlier run had paid or reserved everything, and this run did nothing).
@@ -87,6 +88,8 @@ class Summary:
     begun_at: int = 0
     done_at: int = 0
     # Whether this run only repeated an earlier one: every line had been answered before, and nothing new was paid.
+    # Unlike the ending "done_before", this can be true while some lines are still rejected. It stays False if the
+    # ledger's record of the file already shows that nothing is left, so that the run ends before it sends any line.
     is_repeat: bool = False
     # The file that lists the rejected lines, if there are any.
     report: Path | None = None

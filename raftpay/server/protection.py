@@ -62,7 +62,11 @@ class FencePort(Protocol):
 
     @property
     def has_seen_target(self) -> bool:
-        """Whether it has also found that the logs match. A test copy or a ledger that is not open needs no checks."""
+        """Whether this node has made both checks since it started, and found that the logs match.
+
+        It is always true for a test copy (`restore --copy`), which does not use the target, and for a ledger that is
+        not open, which takes no payments.
+        """
 
     @property
     def is_fenced(self) -> bool:
@@ -106,11 +110,18 @@ class TailPort(Protocol):
         """Start shipping the committed entries that wait for the synchronous backup."""
 
     async def mark_target(self, term: int) -> None:
-        """Prepare the target for a synchronous backup that begins in this Raft term. Raises StorageError."""
+        """Store a marker in the target which says that the backup there becomes synchronous in this Raft term.
+
+        The ledger records the same term. A successor concludes that no acknowledged payment is missing only if it finds
+        the marker for that term, so one from an earlier synchronous period does not count. Raises StorageError.
+        """
 
 
 class ProbePort(Protocol):
-    """Tests whether this node can reach the backup target (failover/target_probe.py)."""
+    """Tests whether this node can reach the backup target (failover/target_probe.py).
+
+    It is not part of `Protection`, because no request handler uses it. Only raft_host.py does, on behalf of Raft.
+    """
 
     @property
     def access(self) -> TargetAccess: ...

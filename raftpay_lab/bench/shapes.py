@@ -19,8 +19,8 @@ from raftpay_lab.bench.accounts import EMPTY, FEES, MERCHANTS, PLATFORM, account
 HOLD_TIMEOUT_S: Final = 900
 # The timeout of the holds that are meant to expire during the benchmark.
 EXPIRY_S: Final = 1
-# The benchmark cycles through this many random account pairs. That is more than the transfers in one file of the
-# ledger's history, because repeated pairs within a file would make it unrealistically cheap to write.
+# With 2,001 accounts or more, the benchmark cycles through at least this many random account pairs. That is more than
+# the transfers in one file of the ledger's history, which repeated pairs would make unrealistically cheap to write.
 DRAWN_MIN: Final = 200_003
 
 _F: Final = TransferFlag
@@ -78,6 +78,8 @@ class OrderSource:
 
     def __init__(self, accounts: int) -> None:
         rng = random.Random(1)
+        # Draw DRAWN_MIN orders, but only about 100 per account for a small load, which is then ready sooner, and never
+        # fewer than 2 per account. So 100 accounts get 10,001 orders, 10,000 get 200,003, and a million get 2 million.
         count = max(min(DRAWN_MIN, 100 * accounts + 1), 2 * accounts)
         self._columns = (
             *drawn_sides(rng, accounts, count),

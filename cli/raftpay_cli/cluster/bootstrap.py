@@ -45,6 +45,8 @@ def found(settings: CliSettings) -> int:
     config = settings.cluster()
     tokens = read_first_tokens(config)
     given_addresses = settings.use_given_addresses()
+    # --certificate or RAFTPAY_CERTIFICATE counts only together with given addresses. Without those, the nodes are
+    # reached as the cluster file says, at its addresses and with its certificate.
     certificate = (settings.given_certificate if given_addresses else None) or config.certificate
     result = bootstrap_cluster(config, deadline_s=settings.deadline_s, through=given_addresses, certificate=certificate)
     if result.is_new and config.backup is not None:
@@ -96,6 +98,7 @@ def _warn_of_earlier_ledgers(settings: CliSettings, backup: BackupConfig) -> Non
         )
     elif warnings:
         say("\n".join(warnings))
+        # "That option" is `--founding ID`, which each warning gives with its ledger's bootstrap id.
         say(
             "The new ledger is empty. If you want the earlier one back, let no payment in: stop the nodes, move their "
             "data directories away, and run `raftpay restore` with that option."

@@ -108,6 +108,7 @@ class ThriftReader:
         """Decode one value with the type code `kind`. The module's docstring lists the codes."""
         match kind:
             case 3:
+                # `int8` writes a signed byte. Reading it as unsigned is right for the only values written, 16 and 32.
                 return self._byte()
             case 5 | 6:
                 return self.zigzag()

@@ -54,8 +54,10 @@ class Place(Flag):
 
     # The row may well be a subtotal that would be paid unnoticed, because all of these are true:
     # 1. It names nobody, and its text could be a subtotal's ("Total Sales") or a firm's ("Total Hygiene").
-    # 2. The table's first or last row that may be paid is of that kind too, as in a table with a subtotal per group.
+    # 2. The table's first or last row that may be paid is of that kind. That may be this row itself.
     # 3. No grand total at the end checks the payments. There is none, or an amount above this row is malformed.
+    # For example, --set gives the accounts, and the rows are Ann 1, Bob 2, "Total Sales" 4, Cho 5, "Total Admin" 5. The
+    # last row suggests that each group ends in a subtotal, so "Total Sales" is doubtful although it does not add up.
     FRAMED = auto()
     LAST = auto()  # The row is at the end, and no payment above has its label.
     REPEATED = auto()  # The row is directly below a payment with the same label.
@@ -87,8 +89,8 @@ _ANY_LABEL: Final = ~Label(0)
 _ANY_SUM: Final = ~Sum(0)
 _ANYWHERE: Final = ~Place(0)
 
-# The first line that fits decides. Each line ends with an example row. Unless a comment says otherwise, that row stands
-# in the middle of a table that begins like this:
+# The first line that fits decides. Each line ends with an example row. A comment that names other columns or payments
+# holds only for the examples that it names. Every other example stands in the middle of a table that begins like this:
 #     reference,debit_account,credit_account,amount
 #     Rent,firm,ann,1
 #     Fuel,firm,ann,2
@@ -102,8 +104,8 @@ _RULE: Final = (
     (Names.ONE_MISSING,  Label.LEADING,   Sum.SEVERAL,  _ANYWHERE,       Verdict.TOTAL),     # Total Sales,firm,,3
     (UNSENDABLE,         _ANY_LABEL,      _ANY_SUM,     _ANYWHERE,       Verdict.DOUBTFUL),  # Total Sales,firm,,7
     # If --set supplies the accounts, only a row's label and amount tell a payment from a total. In this group, --set
-    # gives the accounts firm and ann. The next example has the columns name, reference and amount, and the only
-    # payment above it is Rent.
+    # gives the accounts firm and ann. The rows above leave their accounts empty, except in the examples of SET_PAYEE.
+    # The next example has the columns name, reference and amount, and the only payment above it is Rent.
     (NAMELESS,           Label.AMID_TEXT, Sum.ONE,      _ANYWHERE,       Verdict.DOUBTFUL),  # Total,Rent,1
     # The next example follows a payment whose amount is malformed.
     (NAMELESS,           JUST_TOTAL,      Sum.UNKNOWN,  _ANYWHERE,       Verdict.DOUBTFUL),  # Total,,,7

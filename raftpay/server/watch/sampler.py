@@ -1,7 +1,8 @@
 """Measures a node's indicators (raftpay/indicators.py) every second, and keeps the samples of the last 15 minutes.
 
-The timings come from `HealthMonitor`. A thread does everything that may block, so the figures for memory and disk
-space are a second older than the rest of their sample.
+The timings come from `HealthMonitor`. The saved samples are read on the event loop, once, at the start. After that, a
+thread does everything that may block, so the figures for memory and disk space are a second older than the rest of
+their sample.
 
 The samples are also written to the file `indicators` in the data directory, so that they survive a restart. The file is
 a ring of slots, each with its own CRC. Nothing depends on it: a damaged slot is skipped, a failed write is dropped, and
@@ -172,7 +173,8 @@ class Sampler:
         sample = self._take(self._service.reporter.status())
         self._samples.append(sample)
         with suppress(queue.Full):
-            # If the disk is idle, time an extra fsync. Idle means at most two fsyncs, as the last extra one counts.
+            # If the disk is idle, time an extra fsync. The sample's count includes the extra fsync of the second
+            # before, so a limit of two means that the log has needed at most one besides it.
             self._unwritten.put_nowait((sample, sample.fsyncs <= 2))
         for callback in self.on_sample:
             callback(sample)
@@ -206,6 +208,8 @@ class Sampler:
         middle_commits = commits[quarter : len(commits) - quarter]
         shipping = status.shipping
         expires_s = status.certificate_expires_s
+        # `declined` counts transfers that the ledger has judged and turned down, by result, as for lack of funds.
+        # `refused` counts whole requests that got an error instead of results, by error code.
         declined = self._service.group_commit.proposer.declined
         sample = Sample(
             time_s=self._wall_offset_s + new.steady_s,

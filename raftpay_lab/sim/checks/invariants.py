@@ -231,7 +231,8 @@ class RaftInvariants:
     def starting(self, process: CheckedProcess, *, is_damaged: bool, is_read: bool) -> None:
         """Check that a starting node still has everything it claimed to be durable, in its journal or in a snapshot.
 
-        `is_read` is false if a write was misdirected during this start, so the disk may differ from what the node read.
+        `is_read` is false if a write was *misdirected* during this start: a disk fault made it land at another place,
+        or nowhere. The disk may then differ from what the node read, so its entries are not checked.
         """
         name = process.name
         journal = process.journal
@@ -482,6 +483,8 @@ class RaftInvariants:
         voting = [name for name in voters(members) if any_holds_entry(self._journals(name, members[name].incarnation))]
         if len(voting) <= len(voters(members)) // 2:
             raise self.trace.violated("commit only what a majority has fsynced", f"{what} {voting} only")
+        # The voters shrink while disks are replaced, so a majority of them can be too few copies. If one voter is left
+        # of three nodes, its disk alone passes the check above. This check demands two, and counts learners' disks too.
         holders = [name for name in members if name in voting or any_holds_entry(self._all_journals(name))]
         if len(holders) <= self.cluster_size // 2:
             raise self.trace.violated(

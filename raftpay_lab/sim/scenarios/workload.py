@@ -40,8 +40,9 @@ SPLITTING: Final = 0.12
 PART_EVENTS: Final = 4
 # Those runs also have a distant payer, whose lists have this many transfers and are sent one transfer at a time.
 LIST_PARTS: Final = 8
-# Of the runs whose leader keeps only one command in flight, and so gathers requests, this fraction has WORKERS extra
-# processes. Every BURST_EVERY_S, each of them makes BURST_PAYMENTS payments in a row.
+# `add_workers` is called only in runs whose nodes have the setting `commands_in_flight_max = 1`, under which a leader
+# gathers requests. This fraction of those runs has WORKERS extra processes. Every BURST_EVERY_S, each of them makes
+# BURST_PAYMENTS payments in a row.
 WITH_WORKERS: Final = 0.4
 WORKERS: Final = 12
 BURST_PAYMENTS: Final = 4
@@ -147,7 +148,7 @@ class Workload:
             self._payers.append(Payer(worker, _Bursts(self, self._new_transfer)))
 
     def add_applications(self, seed: int, sockets: Sockets, trace: SimTrace) -> None:
-        """In some runs, add application requests and a client that follows the change events."""
+        """In some runs, add transactions, metadata, searches and retries, and a client that follows change events."""
         generator = ApplicationGenerator(seed, self.client_history)
         if generator.are_used:
             rng = random.Random(f"reader {seed}")
@@ -270,7 +271,8 @@ class Workload:
         if choice < 0.20:
             return ClientOperation(ask=self._queries.draw())
         if choice < 0.22:
-            # Nobody pays with these accounts, so the `alter` fault may corrupt their balances.
+            # The fault `alter` flips a bit of a balance in a follower's memory (`corrupt_balance`). It picks an account
+            # whose id begins with "x", because nobody pays with those.
             return ClientOperation(accounts=[Account(f"x{self._next_id()}", "EUR")])
         if choice < 0.72:
             return ClientOperation([self._new_transfer()])
