@@ -73,7 +73,8 @@ async def check_lines(
             malformed.count_rejections(batch.rejections)
             # Yield to the event loop, so that a long file does not delay Ctrl-C.
             await asyncio.sleep(0)
-        # In an ISO 20022 message (`is_message`), a malformed payment never keeps the others from being sent.
+        # The rejections of an ISO 20022 message (`is_message`) are payments that are not due or have expired, and keep
+        # no other from being sent. A malformed payment has already refused the whole message while it was read.
         if malformed.rejected and not (options.skips_malformed or source.is_message):
             first = malformed.first_rejections[0]
             lines = "1 malformed line" if malformed.rejected == 1 else f"{malformed.rejected:,} malformed lines"

@@ -28,7 +28,7 @@ def as_sent(record: TransferRecord) -> Transfer:
         amount,
         code=record.code,
         # A transfer from FILES is a bookkeeping record of `raftpay pay`, and may be LINKED. The report's CSV file
-        # cannot express that flag, and would make the record a hold. `pay` reads each record alone, so needs no link.
+        # cannot express that flag. `pay` reads each record alone, so it needs no link.
         flags=0 if record.debit_account == FILES else flags,
         reference=record.reference,
         currency=record.currency,

@@ -463,7 +463,7 @@ class JetStreamSender:
             attempts.is_refused = problem.err_code in (_WRONG_SEQUENCE, _TOO_LARGE)
             problems.append(None if may_retry_at_once else problem)
         if stored_none and problems[0]:
-            # Only JetStream's own errors have a code. The problem that no stream listens (`_record_ack`) has none.
+            # The problem that no stream listens (`_record_ack`) has no code, because it does not come from JetStream.
             if not problems[0].err_code:
                 # Clearing the inbox forces a reconnect, which tries another server and recreates a missing stream.
                 self._inbox = ""

@@ -36,8 +36,9 @@ ANSWER_S_MAX: Final = 0.5
 CONFIRMED_PAUSE_S: Final = 0.1
 CONFIRMED_PAUSE_S_MAX: Final = 0.4
 # Each probe goes to the node with the lowest sum of these penalties. During one silence, a node collects
-# _NO_LEADER_PENALTY each time it names no new leader, and _NO_ANSWER_PENALTY each time it does not answer. The other
-# two count once, if the client has no connection to the node, or if it is no member of the silent node's cluster.
+# _NO_LEADER_PENALTY each time it knows no leader or names a new one that turns out not to have taken over, and
+# _NO_ANSWER_PENALTY each time it does not answer. The other two count once, if the client has no connection to the
+# node, or if it is no member of the silent node's cluster.
 _NO_LEADER_PENALTY: Final = 1
 _NOT_CONNECTED_PENALTY: Final = 3
 _OTHER_CLUSTER_PENALTY: Final = 6
