@@ -112,7 +112,7 @@ class BackupTarget:
             backups.objects.keys = checked.objects.keys
             self._may_write = True
         # In a bucket, put an end marker into each of this cluster's folders, so that a listing that ends early is
-        # noticed (stores/bucket.py). Only the first call costs requests.
+        # noticed (stores/bucket.py). A folder that is known to have its marker costs no request.
         backups.mark_ends(self.cluster_id, self.replica.raft.bootstrap_id)
         return backups
 

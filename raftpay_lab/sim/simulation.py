@@ -238,8 +238,8 @@ class Simulation:
         run = self.plan
         sockets = self.sockets
         self.workload.split_lists(run.seed, sockets, self.trace)
-        # Workers pay nonstop, so that a leader waits for their next payments (group_commit.py). It does that only after
-        # a command that leaves no other in flight, as every command does under this setting.
+        # Workers pay in bursts, so that a leader waits for their next payments (group_commit.py). It does that only
+        # after a command that leaves no other in flight, as every command does under this setting.
         if self.cluster.world.settings.commit.commands_in_flight_max == 1:
             self.workload.add_workers(run.seed, sockets, self.trace)
         self.workload.add_applications(run.seed, sockets, self.trace)

@@ -13,7 +13,8 @@ as numbers instead of names. lookup_reader.py reads the file, which has one of t
 
 A file is a `LookupHeader` followed by named *sections*, in checksummed pages (pages.py). Besides the rows, the sections
 have the segment's refused ids, and an index from each account to its rows. A row-major file calls that index its
-*directory*, and lists each row there under both its accounts. A *place* is a row's position in a segment.
+*directory*, and lists each row there under both its accounts, unless the row is a note. A *place* is a row's position
+in a segment.
 """
 
 import binascii

@@ -7,7 +7,7 @@ there begins at the row `transfers.firsts[0]`.
 
 A *row* is a transfer, the expiry of a hold, or a NOTE, which records an account change or ends a transaction (row.py).
 A hold's `link` is its number among all holds. The `link` of a transaction's note is the row of its first leg, and the
-note directly follows the last leg.
+note follows the legs.
 
 Applying a command must not wait for the disk, so the old rows that it needs are *prefetched* into the tables first.
 Rows can also be read earlier still, and *kept* here until that prefetch. A method that returns `Slices` is a generator

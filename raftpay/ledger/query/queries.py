@@ -439,7 +439,7 @@ class Queries:
 
     def prefetch_for(self, query: TransferQuery) -> Slices[None] | None:
         """Return a generator that warms the disk caches for this search, or None if it will not use the disk index."""
-        # `base` is the first row in memory, and `base_segment` the number of segments before it, which are on disk.
+        # Queries read the rows below `base` from disk, and `base_segment` is the number of segments before that row.
         if not (query.reference or query.metadata) or not self._tables.transfers.base_segment:
             return None
         # A search with the limit 0 returns nothing, and only prefetches.
