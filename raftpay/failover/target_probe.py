@@ -115,8 +115,8 @@ class TargetProbe:
         if self._shipping.fork or self._shipping.is_broken or self._fence.is_broken:
             return False
         if not self._target.config.lease_s and not self._machine.synchronous_term:
-            # Without a lease or a synchronous backup, payments wait for the target only after a node's start. The node
-            # must have seen once that the target names no successor, and that the log there matches its own.
+            # Without a lease or a synchronous backup, an outage of the target stops payments only after a node's start.
+            # The node must have seen once that the target names no successor, and that the log there matches its own.
             return self._fence.has_seen_target
         if (
             self._tail.has_failed_to_store

@@ -112,8 +112,8 @@ class TailPort(Protocol):
     async def mark_target(self, term: int) -> None:
         """Store a marker in the target which says that the backup there becomes synchronous in this Raft term.
 
-        The ledger records the same term. A successor concludes that no acknowledged payment is missing only if it finds
-        the marker for that term, so one from an earlier synchronous period does not count. Raises StorageError.
+        The ledger records the same term. A successor relies on the backup being synchronous only if it finds a marker
+        that is valid for that term, so one from an earlier synchronous period does not count. Raises StorageError.
         """
 
 

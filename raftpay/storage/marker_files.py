@@ -8,8 +8,8 @@
 - `origin-nodes` is left by a restore, and lists the nodes of the cluster that was backed up, so that `raftpay open` can
   check that they are down. Backups of format 1 name those nodes only inside their encrypted objects.
 - `synchronous-origin` is left by a restore from a synchronous backup, which has every acknowledged payment. If the
-  restore reached that backup's end, `raftpay open` keeps the lineage, and so reports no loss. `raftpay recover` leaves
-  no such file, because a ledger that was recovered from disks may end with other entries than the backup does.
+  restore reached that backup's end, `raftpay open` can keep the lineage, and then reports no loss. `raftpay recover`
+  leaves no such file, because a ledger that was recovered from disks may end with other entries than the backup does.
 - `standby-source` and `backup.identity` make a node a standby although its cluster file has no [standby] section.
   They have the backup target to follow, and the key that decrypts it. `raftpay standby rejoin` writes them, because a
   node must not edit the cluster file. They count only while the [backup] section names the same target.

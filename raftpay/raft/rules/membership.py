@@ -322,7 +322,7 @@ class Membership:
     def is_spare(self) -> bool:
         """Return whether this node is marked as a spare.
 
-        A voter that is being replaced becomes the spare in turn. It gets the mark first, and loses its vote next.
+        A voter that is being replaced gets this mark first, and loses its vote next.
         """
         own = self.members.get(self.name)
         return own is not None and own.is_spare and own.incarnation == self._log.hard_state.incarnation

@@ -89,8 +89,8 @@ class SparePolicy:
         membership = self._membership
         replaced = membership.members[spare].replaced
         is_silent = self._silent_s[spare] >= self._lag_s
-        # A voter that a spare has replaced is a spare itself, with `replaced` set. Its absence is reported without
-        # delay. `incoming_peers` are the peers that have an open connection to this node.
+        # A voter that was replaced automatically is a spare itself, with `replaced` set. Its absence is reported
+        # without delay. `incoming_peers` are the peers that have an open connection to this node.
         if replaced is not None and (is_silent or spare not in membership.incoming_peers):
             return f"{spare} was replaced by {replaced.by}, and does not answer"
         unusable_s = self._checked_s - self._unusable_since_s[spare]

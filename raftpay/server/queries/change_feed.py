@@ -73,8 +73,8 @@ def _translate_early_cursor(after: str, epoch: Epoch, bootstrap_id: int, lineage
 
     A restore begins a new lineage, which is named after the new cluster's bootstrap id. If nothing turns out to be
     lost, `raftpay open` drops it, and goes back to the old lineage. But readers may already have cursors in the dropped
-    one. Before the opening, a node uses the old lineage only if it knows that all of a synchronous backup was restored
-    (cursor_epoch.py), and release 0.5.0 never does.
+    one. Before the opening, a node uses the old lineage only if it was restored from a synchronous backup without a
+    chosen end point (cursor_epoch.py), and release 0.5.0 never does.
 
     Such cursors are valid up to `epoch.fork`, the position up to which this ledger equals the one that was backed up.
     """

@@ -167,7 +167,7 @@ QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any 
         lambda ledger, context, params: ledger.queries.open_holds(params.query, context.prefix),
         lambda params: filter(None, [params.query.account_id]),
     ),
-    # With `is_limited`, a page's cursor never points at an account that does not match, which could be another's.
+    # With `is_limited`, the cursor of a search by reference or metadata points only at a matching account.
     Operations.list_accounts: LedgerQuery(
         lambda ledger, context, params: ledger.queries.list_accounts(params.query, is_limited=bool(context.prefix)),
         _accounts_in("query.prefix"),

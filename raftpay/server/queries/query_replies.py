@@ -140,7 +140,7 @@ _POSITION: Final = re.compile(r"([0-9a-f]{1,16})-([0-9]{1,18})-([0-9]{1,18})-([0
 def sum_part(ledger: Ledger, lineage: int, request: BalancesRequest) -> Slices[dict[str, object]]:
     """Compute one part of a balances query, in the form of a SumPart. Sums are strings, as they may exceed 64 bits.
 
-    A part reads at most `work_max` accounts and rows. The client asks for the next one with the reply's `progress`.
+    `work_max` is the part's budget of work. The client asks for the next part with the reply's `progress`.
     """
     end, time = _parse_position(ledger, lineage, request.query.position)
     if request.progress:
