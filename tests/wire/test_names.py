@@ -11,7 +11,7 @@ from raftpay import AsyncClient, NotCommitted, Transfer
 from raftpay.local.ports import free_ports
 from raftpay.wire import names, sockets
 from tests.cli.command_tree import raftpay
-from tests.client.peer import answer_with, peers
+from tests.client.peer import Peer, answer_with, peers
 from tests.relay.receivers import Brokers, Receiver, event, sender
 from tests.wire.name_server import scripted_dns
 
@@ -23,6 +23,16 @@ PAYMENT = Transfer("t", "a", "b", 1)
 def dns(monkeypatch):
     with scripted_dns(monkeypatch, NAME) as server:
         yield server
+
+
+@contextlib.asynccontextmanager
+async def node_on(port):
+    node = Peer()
+    await node.start(port)
+    try:
+        yield node
+    finally:
+        await node.stop()
 
 
 def by_name(node):
@@ -87,9 +97,12 @@ def test_a_blocking_connection_does_not_wait_out_silent_addresses(dns, monkeypat
 @pytest.mark.parametrize("fault", ["refuses", "drops packets", "is frozen"])
 def test_a_bad_first_address_does_not_hide_the_others(dns, fault):
     async def scenario(stack):
-        async with peers() as (node,), AsyncClient([by_name(node)]) as client:
-            bad = ("127.0.0.2", int(node.address.rpartition(":")[2]))
+        # A port that the kernel picks for 127.0.0.1 may be in use on the other address.
+        (port,) = free_ports(1)
+        async with node_on(port) as node, AsyncClient([by_name(node)]) as client:
+            bad = ("127.0.0.2", port)
             listener = stack.enter_context(socket.socket())
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             listener.bind(bad)
             if fault != "refuses":
                 listener.listen(0 if fault == "drops packets" else 100)
