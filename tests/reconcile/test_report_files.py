@@ -28,7 +28,7 @@ from raftpay.payment_files.register import FILES, RUNS
 from raftpay.reconcile.comparison import TransferFate
 from raftpay.reconcile.mistakes import MistakeFilter
 from raftpay.reconcile.report import ReportFiles, reconcile
-from tests.reconcile.parted_ledgers import ACTIONS, DAY_NS, HOLD, OTHER, POST, chain, parted, send, whole
+from tests.reconcile.parted_ledgers import ACTIONS, DAY_NS, HOLD, OTHER, POST, applied, chain, has, parted, send, whole
 from tests.tables import case, table
 
 CY = Account("cy", "EUR")
@@ -358,6 +358,28 @@ def test_a_payment_waits_for_a_transaction_of_which_only_one_leg_is_owed(tmp_pat
 
     assert places(files)[-1] == "manual spend"
     assert "It must come after top-up" in rows(files.decisions)[-1]["why"]
+
+
+@pytest.mark.parametrize("owed", [OTHER, KEPT_HOLD], ids=["beside a payment", "beside a hold"])
+def test_a_payment_waits_for_a_transaction_whose_funding_leg_has_lost_its_id(tmp_path, owed):
+    top_up = Transfer("top-up", "bank", "ann", 50)
+    lost = [CreateTransactions([Transaction("x", [owed, top_up])], "app"), Transfer("spend", "ann", "ben", 150)]
+
+    files, _ = write(tmp_path, *parted(lost, [replace(top_up, credit_account="dan")]))
+
+    assert places(files)[-1] == "manual spend"
+
+
+def test_only_apply_brings_back_a_payment_whose_funding_leg_was_paid_under_a_new_id(tmp_path):
+    top_up = Transfer("top-up", "bank", "ann", 50)
+    lost = [CreateTransactions([Transaction("x", [top_up, OTHER])], "app"), Transfer("spend", "ann", "ben", 150)]
+    old, new = parted(lost, [OTHER, replace(top_up, id="top-up-2")])
+
+    files, _ = write(tmp_path, old, new)
+    applied(old, new)
+
+    assert rows(files.decisions)[-1]["why"].endswith("reconcile again when that is back")
+    assert has(new, "top-up", "spend") == ["spend"]
 
 
 def test_only_the_open_hold_of_a_limited_token_must_be_sent_by_that_token(tmp_path):
