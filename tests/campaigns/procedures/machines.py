@@ -85,7 +85,7 @@ class Machines:
             "HOSTS": str(self.folder / "hosts"),
             "HOST_VARIABLES": " ".join(f"{name}={value}" for name, value in self.variables.items()),
             "SYSTEMD_PORT": str(self.systemd.server_address[1]),
-            "PYTHON": sys.executable,
+            "HOST_PYTHON": sys.executable,
             "DEADLINE_S": str(deadline_s),
         }
         with subprocess.Popen(
