@@ -21,6 +21,7 @@ from raftpay.config import render_local
 from raftpay.errors import ClientError, ConfigError
 from raftpay.local.cluster import CONFIG_NAME, LocalCluster, NodeState
 from raftpay.local.ports import free_pairs
+from raftpay.protocol.status import NodeStatus
 from raftpay_lab.charts.timeline import TimeSpan, gap_around
 from raftpay_lab.drills import clocks, namespaces
 from raftpay_lab.drills.call_history import verify_history
@@ -200,16 +201,17 @@ class LocalFaultInjector:
         cluster.wait_ready()
 
     def _leader_refusing_writes(self) -> str | None:
-        """Return the leader's name if it refuses writes because the disks are full, or else None.
+        """Return the leader's name if it refuses writes because the disks are full, and no write is in flight.
 
         Each call first fills the disks again, because a snapshot may have freed some space.
         """
+        statuses: list[NodeStatus] = []
         for name in self._cluster.names:
             self._fill_disk(name)
             status = self._cluster.probe(name)
-            if status and "are full" in status.refusal and status.applied_index == status.last_index:
-                return name
-        return None
+            if status is not None:
+                statuses.append(status)
+        return settled_full_leader(statuses, len(self._cluster.names))
 
     def _check_readable(self, when: str) -> None:
         """Look up the payers' accounts, and record any failure in `unread`. `when` describes the moment in words."""
@@ -249,6 +251,21 @@ class LocalFaultInjector:
         if not disk.is_mount():
             raise AssertionError(f"{disk} is not a file system of the drill's")
         return disk / "filler"
+
+
+def settled_full_leader(statuses: Sequence[NodeStatus], node_count: int) -> str | None:
+    """Return the name of the leader if it refuses writes for lack of space and its log is settled, or else None.
+
+    The log is settled once a majority of all nodes knows that the last entry is committed. A successor that does not
+    know this answers no reads until a majority stores its no-op, which a lagging follower with a full disk prevents.
+    """
+    for leader in statuses:
+        if "are full" not in leader.refusal or leader.applied_index != leader.last_index:
+            continue
+        informed = [status for status in statuses if status.commit_index >= leader.last_index]
+        if len(informed) > node_count // 2:
+            return leader.name
+    return None
 
 
 # This many payments must succeed between two faults.

@@ -24,6 +24,16 @@ def write_until_blocked(lab: Lab) -> None:
     raise AssertionError("the leader goes on taking writes")
 
 
+def fall_behind_on_a_full_disk(lab: Lab, name: str) -> None:
+    """Under the leader n1, commit more than the named node's reserve holds."""
+    lab.elect("n1")
+    lab.disks[name].open("reserve").truncate(20_000)
+    fill(lab, name)
+    for number in range(30):
+        lab.propose(b"%d" % number + bytes(5000))
+        lab.settle()
+
+
 def is_read(lab: Lab, name: str) -> bool:
     ends = []
     lab.members[name].engine.request_read(ends.append)
@@ -96,12 +106,7 @@ def test_a_follower_without_room_for_a_snapshot_counts_as_full(clock) -> None:
 
 @pytest.mark.parametrize("knows_commit", [True, False])
 def test_a_leader_that_cannot_commit_answers_only_if_it_knows_all_to_be_committed(lab: Lab, knows_commit) -> None:
-    lab.elect("n1")
-    lab.disks["n3"].open("reserve").truncate(20_000)
-    fill(lab, "n3")
-    for number in range(30):
-        lab.propose(b"%d" % number + bytes(5000))
-        lab.settle()
+    fall_behind_on_a_full_disk(lab, "n3")
     if knows_commit:
         lab.run_s(0.2)
 
@@ -112,6 +117,23 @@ def test_a_leader_that_cannot_commit_answers_only_if_it_knows_all_to_be_committe
     assert is_read(lab, "n2") == knows_commit
     lab.isolate("n2")
     assert not is_read(lab, "n2")
+
+
+@pytest.mark.parametrize("cure", ["room on the lagging node", "the old leader"])
+def test_a_leader_that_does_not_know_the_last_commit_answers_again_after_either_cure(lab: Lab, cure) -> None:
+    fall_behind_on_a_full_disk(lab, "n3")
+    lab.kill("n1")
+    lab.run_s(2)
+    assert not is_read(lab, "n2")
+
+    if cure == "the old leader":
+        lab.start("n1")
+        lab.connect_all()
+    else:
+        lab.disks["n3"].capacity_bytes = PLENTY_BYTES
+    lab.run_s(3, step_s=0.05)
+
+    assert is_read(lab, "n2")
 
 
 def test_an_early_snapshot_that_has_filled_the_disk_is_not_tried_again_before_the_log_has_grown(clock) -> None:

@@ -12,8 +12,9 @@ from pathlib import Path
 from raftpay.admin.drill_history import JSON_NAME
 from raftpay_cli.exits import ExitCode
 from raftpay_lab.drills.call_history import CALL_KINDS
-from raftpay_lab.drills.faults import ISOLATED_KINDS, KINDS
+from raftpay_lab.drills.faults import ISOLATED_KINDS, KINDS, settled_full_leader
 from raftpay_lab.drills.runner import PAGE_NAME
+from tests.cli.cluster.statuses import status
 
 COMMAND = [sys.executable, "-m", "raftpay_cli", "drill", "faults", "--minutes", "0"]
 
@@ -42,3 +43,13 @@ def test_faults_that_need_root_say_so_and_nothing_is_started(processes, tmp_path
     assert (ended.returncode, ended.stdout) == (ExitCode.USAGE, "")
     assert "run the drill with sudo" in ended.stderr
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_leader_with_full_disks_is_killed_only_once_its_successor_knows_the_last_commit() -> None:
+    leader = status("n1", role="leader", refusal="the disks of n1 and n3 are full")
+    far_behind = status("n3", last_index=4, commit_index=4, applied_index=4)
+
+    assert settled_full_leader([leader, status("n2", commit_index=8, applied_index=8), far_behind], 3) is None
+    # The nodes are asked in turn, so a follower's status can be older than the last entry.
+    assert settled_full_leader([status("n2", last_index=8, commit_index=8), far_behind, leader], 3) is None
+    assert settled_full_leader([leader, status("n2"), far_behind], 3) == "n1"
