@@ -76,8 +76,6 @@ class Archive:
     open_max = 64
     # Whether the rows of an account are read by compiled code instead of Python (account_history.py).
     is_compiled = native.IS_COMPILED
-    # Whether new lookup files get the layout that older releases cannot read (lookup_format.py).
-    writes_row_major = False
 
     def __init__(self, disk: Disk, cluster_id: str, store: TableStore | None, cache_bytes: int) -> None:
         """Create an empty archive object. Use `Archive.open`, which also loads the segments."""
@@ -120,18 +118,15 @@ class Archive:
         *,
         cache_bytes: int = CACHE_BYTES,
         is_thorough: bool = False,
-        writes_row_major: bool = False,
     ) -> Self:
         """Open the archive on this disk. `store` encodes and decodes its files, and defaults to a new ParquetStore.
 
         With `is_thorough`, it checks that the files of every segment exist. Otherwise it trusts the catalogs, which
-        summarise older segments, so a missing old file is noticed only later. `writes_row_major` chooses the layout of
-        new lookup files.
+        summarise older segments, so a missing old file is noticed only later.
 
         Raises FormatVersionError, and CorruptionError for a segment that differs from what was sealed.
         """
         archive = cls(disk, cluster_id, store, cache_bytes)
-        archive.writes_row_major = writes_row_major
         for folder in (chain.FOLDER, chain.DERIVED_FOLDER):
             disk.make_folder(folder)
             for name in disk.list(folder):
@@ -266,7 +261,7 @@ class Archive:
             self.sealed.append(header)
 
     def _encode_lookup(self, segment: SegmentColumns, manifest: Manifest, files: list[StateFile]) -> Iterable[bytes]:
-        return encode_lookup(segment, manifest, files, is_row_major=self.writes_row_major)
+        return encode_lookup(segment, manifest, files)
 
     # ---- Loading segments that are already on disk
 
@@ -312,10 +307,7 @@ class Archive:
         try:
             manifests = self._deriver.find_fetched(arrived, self.segments, self._previous(self.segments))
             hasher = self.index.hasher
-            is_row_major = self.writes_row_major
-            yield from self._add_all_from_disk(
-                self._deriver.derive_in_order(manifests, hasher, waits=not arrived, is_row_major=is_row_major)
-            )
+            yield from self._add_all_from_disk(self._deriver.derive_in_order(manifests, hasher, waits=not arrived))
         except StorageError as error:
             self._deriver.stop()
             for name in self._names(chain.FOLDER) if isinstance(error, CorruptionError) else ():

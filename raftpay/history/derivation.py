@@ -41,7 +41,6 @@ def derive(
     hasher: KeyHasher,
     manifest: Manifest,
     *,
-    is_row_major: bool,
     takes_turns: bool = True,
 ) -> None:
     """Write a segment's lookup file and index file. Raises CorruptionError if its rows do not match its digest.
@@ -59,8 +58,7 @@ def derive(
             # A small segment needs little memory, so let the next thread read now.
             turn.close()
         name = lookup_name(manifest)
-        # `is_row_major` chooses the newer layout, which releases before 0.5.0 cannot read (index/lookup_format.py).
-        run_steps(publish(disk, name, encode_lookup(segment, manifest, files, is_row_major=is_row_major)))
+        run_steps(publish(disk, name, encode_lookup(segment, manifest, files)))
         name = run_name(range(manifest.number, manifest.number + 1))
         run_steps(publish_run(disk, name, *segment_run(hasher, segment, manifest)))
         del segment  # Otherwise its memory is still in use when `give_back_memory` runs.
@@ -100,9 +98,7 @@ class BackgroundDeriver:
             previous = last_queued.digest
         return list(self._chain_reader.manifests_among(self._names, number, previous))
 
-    def derive_in_order(
-        self, manifests: Iterable[Manifest], hasher: KeyHasher, *, waits: bool, is_row_major: bool
-    ) -> Iterator[Manifest]:
+    def derive_in_order(self, manifests: Iterable[Manifest], hasher: KeyHasher, *, waits: bool) -> Iterator[Manifest]:
         """Add `manifests` to the queue, and yield the queued segments in order as their files are finished.
 
         `manifests` must come from `find_fetched`. With `waits`, this ends when the queue is empty. Otherwise it ends
@@ -116,7 +112,7 @@ class BackgroundDeriver:
             if self._threads is None:
                 give_back_memory()
                 self._threads = ThreadPoolExecutor(_THREADS, "raftpay deriving")
-            work = partial(derive, self._disk, self._chain_reader, hasher, manifest, is_row_major=is_row_major)
+            work = partial(derive, self._disk, self._chain_reader, hasher, manifest)
             self._waiting.append((manifest, self._threads.submit(work)))
             yield from self._pop_finished(_WAITING_MAX)
         yield from self._pop_finished(0 if waits else _WAITING_MAX)

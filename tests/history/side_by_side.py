@@ -11,6 +11,7 @@ from raftpay.history.queries import SealedFiles
 from raftpay.ledger.sealed_history import RowQuery
 from raftpay.ledger.slices import run_slices
 from raftpay_lab.sim.world.disk import SimDisk
+from tests.history.columnar import choose_layout
 from tests.history.histories import CODES, CURRENCIES, PAIRS, PLAIN, REFERENCES, HistoryMaker, run
 from tests.ledger.sealed_in_memory import SealedInMemory
 
@@ -53,7 +54,7 @@ class SideBySide:
                 accounts=self.dice.choice((0, 0, 1, 4)),
                 is_out_of_order=self.dice.random() < 0.3,
             )
-            self.archive.writes_row_major = segment.number % 3 != 1
+            choose_layout(self.archive, is_columnar=segment.number % 3 == 1)
             run(self.archive.seal(segment))
             self.plain.seal(segment)
 

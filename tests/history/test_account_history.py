@@ -19,6 +19,7 @@ from raftpay.ledger.slices import DiskJob, run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.storage.disk import RealDisk, RealFile
 from tests.history.account_pages import NAMES, garbled, transfer
+from tests.history.columnar import choose_layout
 from tests.history.histories import CALLERS, CODES, PLAIN, run
 from tests.history.side_by_side import SideBySide
 
@@ -47,7 +48,7 @@ def state(tmp_path):
             for ledger in (found.sealed, found.kept):
                 ledger.apply(Command(17 * 10**17 + number * 10**8, [request]))
         for segment in found.sealed.segments():
-            archive.writes_row_major = segment.number % 2 == 1
+            choose_layout(archive, is_columnar=segment.number % 2 == 0)
             run(archive.seal(segment.rows()))
         found.sealed.drop_before(archive.segments)
         yield found
@@ -100,7 +101,8 @@ def test_pages_that_the_kernel_lacks_are_read_by_jobs_only(state, monkeypatch):
 
 def test_a_flipped_bit_is_noticed_and_the_file_is_made_again(state, tmp_path):
     path, query = tmp_path / state.archive.derived[0], AccountQuery("a")
-    whole, state.archive.writes_row_major = path.read_bytes(), False
+    whole = path.read_bytes()
+    choose_layout(state.archive, is_columnar=True)
     path.write_bytes(whole[:4100] + bytes([whole[4100] ^ 1]) + whole[4101:])
 
     page = run_slices(state.sealed.queries.account_reply(query, with_balances=True))

@@ -53,7 +53,7 @@ def payment(number):
 def aged(tmp_path_factory):
     """Segment n is paid at the time (n + 1) * STEP_NS. The node caches nothing."""
     disk = RealDisk(tmp_path_factory.mktemp("aged"))
-    with closing(Archive.open(disk, "pay", PLAIN, cache_bytes=0, writes_row_major=True)) as archive:
+    with closing(Archive.open(disk, "pay", PLAIN, cache_bytes=0)) as archive:
         # The compiled reader of accounts would ask the real kernel.
         archive.is_compiled = False
         archive.index.hasher = KeyHasher(1)

@@ -32,8 +32,7 @@ def test_a_long_column_is_copied_and_measured_exactly():
 
 @pytest.mark.skipif(not native.IS_COMPILED, reason="tracing the Python versions takes minutes")
 @pytest.mark.parametrize("distinct", [pytest.param(1, marks=pytest.mark.medium), 2])
-@pytest.mark.parametrize("is_row_major", [False, True])
-def test_sealing_takes_about_three_times_the_size_of_the_metadata(tmp_path, distinct, is_row_major):
+def test_sealing_takes_about_three_times_the_size_of_the_metadata(tmp_path, distinct):
     rows = 2000
     metadata = [{f"{key:x}": letter * 250 for key in range(16)} for letter in "éö"]
     transfers = [Transfer(f"t{number}", "a", "b", 1, metadata=metadata[number % distinct]) for number in range(rows)]
@@ -41,7 +40,7 @@ def test_sealing_takes_about_three_times_the_size_of_the_metadata(tmp_path, dist
     ledger.apply(Command(1, [CreateAccounts([Account("a", "EUR"), Account("b", "EUR")]), CreateTransfers(transfers)]))
     (segment,) = ledger.segments()
 
-    with closing(Archive.open(RealDisk(tmp_path), "pay-1", writes_row_major=is_row_major)) as archive:
+    with closing(Archive.open(RealDisk(tmp_path), "pay-1")) as archive:
         tracemalloc.start()
         run_steps(archive.seal(segment.rows()))
         _, peak_bytes = tracemalloc.get_traced_memory()

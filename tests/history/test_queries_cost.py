@@ -106,7 +106,7 @@ def reads_of(ledger, archive, monkeypatch):
 
 @pytest.mark.long
 def test_every_query_reads_about_as_much_of_3000_segments_as_of_30(monkeypatch):
-    archive = Archive.open(SimDisk(), "pay-1", PLAIN, writes_row_major=True)
+    archive = Archive.open(SimDisk(), "pay-1", PLAIN)
     archive.read_cache.filter_bytes_max = 0
     ledger = Ledger(SealedFiles(archive), sizes=SIZES)
 

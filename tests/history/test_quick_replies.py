@@ -40,6 +40,7 @@ from raftpay.ledger.types import AUDIT_ACCOUNT, COMMAND_VERSION, AuditEvent, Ope
 from raftpay.server.queries.query_replies import LookupReply
 from raftpay.storage.disk import RealDisk
 from tests.history.account_pages import NAMES, garbled, transfer
+from tests.history.columnar import choose_layout
 from tests.history.histories import CALLERS, CODES, PAIRS, PLAIN, REFERENCES, run
 from tests.history.side_by_side import EagerArchive
 
@@ -244,7 +245,7 @@ class Story:
 
 @pytest.fixture
 def node(tmp_path):
-    with closing(EagerArchive.open(RealDisk(tmp_path), "pay-1", PLAIN, writes_row_major=True)) as archive:
+    with closing(EagerArchive.open(RealDisk(tmp_path), "pay-1", PLAIN)) as archive:
         yield Node(archive, WindowSizes(10, 40, 2**32 - 100))
 
 
@@ -263,7 +264,7 @@ def test_replies_have_the_bytes_that_python_makes(node, seed):
     story = Story(node, seed)
     for turn in range(8):
         story.go_on(story.dice.choice((30, 110)))
-        node.archive.writes_row_major = turn % 3 != 1
+        choose_layout(node.archive, is_columnar=turn % 3 == 1)
         if turn:
             node.seal(behind=turn % 4 == 3)
         story.go_on(story.dice.choice((0, 1, 20)))
@@ -308,7 +309,7 @@ def test_a_past_balance_is_found_among_imports_that_precede_an_expiry(node):
 
 @pytest.mark.parametrize(("idle_accounts", "needs_index"), [(0, False), (200, True)])
 def test_a_past_balance_needs_no_index_where_most_accounts_move(tmp_path, idle_accounts, needs_index):
-    with closing(Archive.open(RealDisk(tmp_path), "pay-1", PLAIN, writes_row_major=True)) as archive:
+    with closing(Archive.open(RealDisk(tmp_path), "pay-1", PLAIN)) as archive:
         node, times = Node(archive, WindowSizes(20, 20)), []
         for name in ("a", "b", *map(str, range(idle_accounts))):
             node.apply(CreateAccounts([Account(name, "EUR")]), version=5)
@@ -376,7 +377,7 @@ WALLETS = [f"w{number}" for number in range(300)]
 @pytest.fixture
 def cold(tmp_path):
     """A node with the transfers t00000 to t11999 in four segments, none of which is in the page cache."""
-    with closing(Archive.open(RealDisk(tmp_path), "pay-1", PLAIN, writes_row_major=True)) as archive:
+    with closing(Archive.open(RealDisk(tmp_path), "pay-1", PLAIN)) as archive:
         node, dice = Node(archive, WindowSizes(3000, 3000)), Random(1)
         node.apply(CreateAccounts([Account(name, "EUR") for name in WALLETS]))
         for first in range(0, 12_000, 3000):
@@ -554,7 +555,7 @@ def test_no_file_makes_it_read_out_of_bounds(story, tmp_path):
 def test_a_row_costs_one_read_at_any_age(tmp_path):
     """A query also reads a block of each segment's directory, unless that is cached, and a leaf of an index."""
     dice, names, ids, times = Random(1), [f"a{number}" for number in range(200)], [], []
-    with closing(Archive.open(RealDisk(tmp_path), "pay-1", PLAIN, writes_row_major=True)) as archive:
+    with closing(Archive.open(RealDisk(tmp_path), "pay-1", PLAIN)) as archive:
         archive.open_max = 200
         node = Node(archive, WindowSizes(250, 250))
         node.apply(CreateAccounts([Account(name, "EUR") for name in names]))
@@ -617,7 +618,7 @@ def test_an_account_has_no_row_before_its_first_whether_or_not_anything_is_seale
 
 
 def test_a_long_page_of_a_columnar_file_is_left_to_the_general_path(node):
-    node.archive.writes_row_major = False
+    choose_layout(node.archive, is_columnar=True)
     node.apply(CreateAccounts([Account(name, "EUR") for name in "ab"]))
     node.apply(CreateTransfers([Transfer(f"t{number}", "a", "b", 1) for number in range(50)]))
     node.seal()

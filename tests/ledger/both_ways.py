@@ -402,8 +402,7 @@ def sealed_files(rows: SegmentRows) -> Iterator[bytes]:
     for columns in segment.tables.values():
         if len(columns):
             yield parquet_file(columns, file_metadata(manifest))
-    for is_row_major in (False, True):
-        yield from encode_lookup(segment, manifest, [], is_row_major=is_row_major)
+    yield from encode_lookup(segment, manifest, [])
     run = file_in_memory("run", ())
     run_steps(write_run(run, *segment_run(HASHER, segment, manifest)))
     yield run.pread(run.size(), 0)

@@ -1,5 +1,7 @@
 """Row-major lookup files: Python and compiled code write the same bytes, and they read like columnar ones."""
 
+import lzma
+from pathlib import Path
 from random import Random
 
 import numpy as np
@@ -13,20 +15,31 @@ from raftpay.history.index.lookup_format import encode_lookup
 from raftpay.history.index.lookup_reader import open_lookup
 from raftpay.history.index.read_cache import ReadCache
 from raftpay.storage.overlay import file_in_memory
+from tests.history.columnar import encode_columnar
 from tests.history.histories import HistoryMaker
 
 
-def lookup_bytes(seed, *, is_row_major):
+def lookup_bytes(seed, encode=encode_lookup):
     maker = HistoryMaker(Random(seed), uuids=seed % 2, is_new=seed > 1)
     segment = segment_of(maker.segment(300, failed=2, accounts=40))
-    return b"".join(encode_lookup(segment, manifest_of(segment, genesis("pay-1")), [], is_row_major=is_row_major))
+    return b"".join(encode(segment, manifest_of(segment, genesis("pay-1")), []))
+
+
+def recorded_bytes(kind):
+    """The same segment's file in the columnar layout, as 0.12.0 wrote it."""
+    return lzma.decompress(Path(__file__).with_name("columnar_files").joinpath(f"{kind}.xz").read_bytes())
+
+
+@pytest.mark.parametrize("kind", range(4))
+def test_the_columnar_files_of_the_tests_are_those_of_a_release(kind):
+    assert lookup_bytes(kind, encode_columnar) == recorded_bytes(kind)
 
 
 @pytest.mark.parametrize("kind", range(4))
 def test_both_layouts_give_the_same_rows_and_the_same_directory(kind):
     old, new = (
-        open_lookup(file_in_memory("lookup", [lookup_bytes(kind, is_row_major=one)]), ReadCache())
-        for one in (False, True)
+        open_lookup(file_in_memory("lookup", [data]), ReadCache())
+        for data in (recorded_bytes(kind), lookup_bytes(kind))
     )
 
     assert new.header.sections["long_texts"].size > 0 < new.header.records.texts_bytes
@@ -44,11 +57,11 @@ def test_both_layouts_give_the_same_rows_and_the_same_directory(kind):
 @pytest.mark.skipif(not native.IS_COMPILED, reason="compares compiled code with Python")
 @pytest.mark.parametrize("kind", [2, 3])
 def test_python_writes_the_bytes_that_compiled_code_writes(kind, monkeypatch):
-    compiled = lookup_bytes(kind, is_row_major=True)
+    compiled = lookup_bytes(kind)
     monkeypatch.setattr(native.paging, "copy_texts", lookup_records.copy_texts)
     monkeypatch.setattr(native.paging, "put_checksums", lookup_records.put_checksums)
 
-    assert lookup_bytes(kind, is_row_major=True) == compiled
+    assert lookup_bytes(kind) == compiled
 
 
 @pytest.mark.parametrize(
