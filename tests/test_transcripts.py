@@ -50,7 +50,7 @@ def test_a_history_is_rehearsed_and_then_imported_at_the_first_try(this_cluster)
 
     assert run("raftpay transaction load history.jsonl").stdout == "9 created, 0 existed already, 0 refused.\n"
     assert run("raftpay transaction load history.jsonl").stdout == "0 created, 9 existed already, 0 refused.\n"
-    assert "credit_account_already_closed" in run("raftpay transfer bank ann 1.00").stdout
+    assert "credit_account_already_closed" in run("raftpay transfer bank ann 1.00 --id late").stdout
 
 
 def test_the_sample_message_is_paid_and_answered(this_cluster):

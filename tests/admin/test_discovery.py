@@ -64,7 +64,7 @@ async def test_commands_find_the_members_in_force_through_an_old_file(in_process
         table = await asyncio.to_thread(CliRunner().invoke, root, ["--config", str(path), "status"])
         members = await answer(path, "member", "list")
         checked = await answer(path, "check", "--deep")
-        paid = await answer(path, "transfer", "alice", "bob", "1.00")
+        paid = await answer(path, "transfer", "alice", "bob", "1.00", "--id=rent")
         leaders = [(await answer(path, "member", "lead", name))["leader"] for name in ("n3", "n4")]
         await cluster.close_node(cluster.nodes["n2"])
         aside = await asyncio.to_thread(put_aside, cluster.config, "n2", leader_within_s=20)
@@ -97,7 +97,7 @@ async def test_a_cluster_of_another_name_behind_the_same_ports_is_not_paid_throu
     cluster = Cluster(load(path))
     try:
         await cluster.start("n1")
-        words = ["--config", str(other), "transfer", "alice", "bob", "1.00", "EUR"]
+        words = ["--config", str(other), "transfer", "alice", "bob", "1.00", "EUR", "--id=rent"]
         refused = await asyncio.to_thread(CliRunner().invoke, root, words)
         seen = await asyncio.to_thread(CliRunner().invoke, root, ["--config", str(other), "status"])
 

@@ -68,8 +68,8 @@ def end(request, client, web):
 
 @pytest.mark.parametrize(("verb", "balance", "day"), [("post", -41, DAY), ("void", -5, None)])
 def test_the_open_holds_of_a_transaction_end_once(end, sale, client, verb, balance, day):
-    run("transfer", f"--post={sale}/0", "0.04", "--keep-rest")
-    run("transfer", f"--void={sale}/1")
+    run("transfer", f"--post={sale}/0", "0.04", "--keep-rest", f"--id={sale}-part")
+    run("transfer", f"--void={sale}/1", f"--id={sale}-void")
     client.operate(OperatorAction.FREEZE, sale)
 
     results = [end(verb, sale, f"{sale}-{key}") for key in "aab"]
@@ -225,9 +225,9 @@ def test_what_is_unclear_is_not_sent(line, message):
 def test_a_reader_that_knows_only_the_events_of_0_3_0_gets_every_balance_right(sale, client, web):
     for name in ("forced", "a hold that changes", "the rest", "closed permanently", "value dates"):
         entered(by_client, CASES[name][0], client, web)
-    run("transfer", f"--post={sale}/0", "0.04", "--keep-rest")
+    run("transfer", f"--post={sale}/0", "0.04", "--keep-rest", f"--id={sale}-part")
     cursor = client.changes_page("end").cursor
-    run("transfer", f"--adjust={sale}/0", "--timeout=1")
+    run("transfer", f"--adjust={sale}/0", "--timeout=1", f"--id={sale}-shorter")
     next(one for one in client.changes(cursor) if one.kind == "hold.expired")
     sums, reserved, page = Counter(), {}, {"next": "start"}
 

@@ -72,7 +72,7 @@ def test_a_unit_counts_in_whole_numbers_until_its_decimals_are_recorded(web, mon
     monkeypatch.setattr(view_cache, "_AGE_S_MAX", 0)
     firm, ann = five("MILES", "--own-currency")
     assert "unit set MILES 2" in raftpay("pay", "MILES.csv", "--exponent", "MILES=2").stderr
-    run("transfer", firm, ann, "7")
+    run("transfer", firm, ann, "7", f"--id=to-{ann}")
     assert [web.get(f"/v1/accounts/{ann}")[name] for name in ("balance", "decimals")] == ["507", 0]
 
     assert "--in-use" in raftpay("unit", "set", "MILES", "2").stderr

@@ -2,6 +2,7 @@
 
 import json
 import os
+import pty
 import signal
 import socket
 import subprocess
@@ -36,7 +37,7 @@ def transfer(node: ScriptedNode, *words: str, amount: tuple[str, ...] = ("12.34"
     ],
     ids=lambda value: value.name.lower(),
 )
-@pytest.mark.usefixtures("no_retries")
+@pytest.mark.usefixtures("no_retries", "at_terminal")
 def test_each_way_of_failing_has_its_code_and_one_message(fate: Fate, code: ExitCode) -> None:
     with ScriptedNode(lambda _: fate) as node:
         failed = transfer(node)
@@ -75,18 +76,60 @@ def test_an_answer_lost_on_the_way_is_asked_for_again_by_itself() -> None:
     assert json.loads(done.stdout)["result"] == "exists"
 
 
-def test_after_kill_9_the_id_under_which_to_go_on_is_known(processes) -> None:
+@pytest.fixture
+def terminal():
+    """The side of a terminal that a person reads, and the side that a command gets."""
+    screen, device = pty.openpty()
+    yield screen, device
+    os.close(screen)
+    os.close(device)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "transfer bank alice 12.34 EUR",
+        "transfer --reverse paid",
+        "transaction reverse sale",
+        "transaction post sale",
+        "transaction void sale",
+        "account close alice --to bank --yes",
+    ],
+)
+def test_a_script_moves_no_money_without_an_id(line: str) -> None:
+    with ScriptedNode() as node:
+        refused = CliRunner().invoke(root, ["--address", node.address, *line.split()])
+
+    assert_usage_error(refused, "--id is required without a terminal")
+    assert node.created == []
+
+
+def test_a_script_that_was_started_at_a_terminal_but_logs_to_a_file_gives_an_id_too(processes, terminal) -> None:
+    with ScriptedNode() as node:
+        node.ledger.apply(Command(1, [CreateAccounts([Account("bank", "EUR"), Account("alice", "EUR")])]))
+        options = ["--address", node.address, "transfer", "bank", "alice", "12.34", "EUR"]
+        command = [sys.executable, "-m", "raftpay_cli", *options]
+
+        refused = subprocess.run(command, stdin=terminal[1], capture_output=True, text=True, check=False)
+        attempts = [transfer(node, "--id", "order-7") for _ in range(2)]
+
+    assert (refused.returncode, "--id is required" in refused.stderr) == (ExitCode.USAGE, True)
+    assert [attempt.exit_code for attempt in attempts] == [ExitCode.OK] * 2
+    assert node.created == ["order-7"]
+
+
+def test_after_kill_9_a_person_knows_the_id_under_which_to_go_on(processes, terminal) -> None:
     fates = {1: Fate.HOLD_BEFORE, 2: Fate.ANSWER}
     with ScriptedNode(lambda number: fates.get(number, Fate.UNAVAILABLE)) as node:
         node.ledger.apply(Command(1, [CreateAccounts([Account("bank", "EUR"), Account("alice", "EUR")])]))
         options = ["--address", node.address, "transfer", "bank", "alice", "12.34", "EUR"]
         command = [sys.executable, "-m", "raftpay_cli", *options]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as waiting:
+        screen, device = terminal
+        with subprocess.Popen(command, stdin=device, stdout=device, stderr=device) as waiting:
             node.wait(lambda: node.held_events == 1, "the transfer has arrived")
 
             waiting.kill()
-            _, stderr = waiting.communicate(timeout=END_S)
-        told = stderr.removeprefix("Sending it with --id ").strip()
+        told = os.read(screen, 1000).decode().removeprefix("Sending it with --id ").strip()
         again = transfer(node, "--id", told)
 
     assert again.exit_code == ExitCode.OK

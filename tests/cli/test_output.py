@@ -107,12 +107,11 @@ CHANGES = [
     "account create bank EUR",
     "account create alice EUR --no-overdraft",
     "account load town/accounts.csv",
-    "transfer create bank alice 1.00",
-    "transaction create --leg bank alice 1.00",
+    "transfer create bank alice 1.00 --id first",
     'transaction load --line {{"account":{{"id":"bob","currency":"EUR"}}}}',
     "bench run single --seconds 0.1 --accounts 2 --yes",
     "transaction create --id sale --leg bank alice 1.00",
-    "transaction reverse sale",
+    "transaction reverse sale --id undo",
     "transaction load sale.jsonl",
     "account update alice --metadata tier=gold",
     "unit set USDC 6",
@@ -276,21 +275,8 @@ def test_a_transfer_whose_output_is_lost_is_made_once_and_named(
     assert way == "all closed" or f"Done: The transfer {made.id} is in the ledger." in done.stderr
 
 
-def test_a_new_id_is_told_before_the_transfer_is_sent_or_nothing_is(cluster: LocalCluster) -> None:
-    words = ["transfer", "bank", "alice", "1.00", "--reference"]
-    environment = {"RAFTPAY_CONFIG": str(cluster.config_path)}
-
-    told = raftpay(*words, "told", stdout=subprocess.DEVNULL, **environment)
-    untold = raftpay(*words, "untold", stdout=subprocess.DEVNULL, redirected="2> /dev/full", **environment)
-
-    (made,) = paid(cluster, reference="told")
-    assert told.stderr == f"Sending it with --id {made.id}\n"
-    assert untold.returncode == ExitCode.USAGE
-    assert paid(cluster, reference="untold") == []
-
-
 def test_a_terminal_in_ascii_shows_every_reference(cluster: LocalCluster) -> None:
-    words = ["transfer", "bank", "alice", "1.00", "--reference", "Zürich"]
+    words = ["transfer", "bank", "alice", "1.00", "--reference", "Zürich", "--id", "in-ascii"]
     environment = {"RAFTPAY_CONFIG": str(cluster.config_path), "PYTHONIOENCODING": "ascii"}
 
     table = raftpay(*words, stdout=subprocess.PIPE, **environment)

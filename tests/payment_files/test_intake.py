@@ -786,7 +786,7 @@ def test_patience_counts_from_the_first_query_on(office: Office) -> None:
     assert "no answer within 0.2 s" in office.said
 
 
-def test_a_transfer_that_meets_a_restored_ledger_is_not_called_refused(office: Office) -> None:
+def test_a_transfer_that_meets_a_restored_ledger_is_not_called_refused(office: Office, at_terminal) -> None:
     office.node.script = lambda _: Fate.RESTORED
     words = ["transfer", "firm", "ann", "1.00", "EUR"]
 
@@ -800,7 +800,7 @@ def test_a_transfer_whose_retry_meets_a_restored_ledger_gets_the_advice_for_a_lo
     fates = iter([Fate.DROP_AFTER])
     office.node.script = lambda _: next(fates, Fate.RESTORED)
 
-    assert office.run(["transfer", "firm", "ann", "1.00", "EUR"]) == 5
+    assert office.run(["transfer", "firm", "ann", "1.00", "EUR", "--id", "t"]) == 5
     assert "do not pay out again" in office.said
     assert "Run the same command again" not in office.said
 

@@ -67,7 +67,7 @@ async def test_pay_follows_a_switch_and_reports_a_loss(
             assert "lines that were confirmed may be missing" in said
             assert "do not pay out again" in said
         # After a loss this is the advice; after a switch a command that begins finds the new cluster.
-        words = ["pay", str(path)] if is_lost else ["transfer", "alice", "bob", "0.00"]
+        words = ["pay", str(path)] if is_lost else ["transfer", "alice", "bob", "0.00", "--id=after"]
         async with command([old, standby], *words) as again:
             code, said = await ending(again)
         (bob,) = successor.replica.ledger.lookup_accounts(["bob"])

@@ -27,7 +27,7 @@ SCRIPT = """
     transfer show | t1
     transaction create | --id sale --leg bank ann 1.00
     transaction show | sale
-    transaction reverse | sale
+    transaction reverse | sale --id undo
     transaction load | --line '{"account": {"id": "bob", "currency": "EUR"}}'
     account freeze | bob
     unit set | USDC 6

@@ -65,7 +65,7 @@ def replace_cas_and_credentials(site, aws):
 
     trusted = sh("kubectl -n pay exec raftpay-n1-0 -- cat tls/nodes-ca.crt")
     assert (trusted.count("BEGIN CERTIFICATE"), old_ca in trusted) == (1, False)
-    sh("./raftpay.sh transfer a b 0 --wait-for-backup")
+    sh("./raftpay.sh transfer a b 0 --id backed-up-$(date +%s) --wait-for-backup")
     return credentials
 
 

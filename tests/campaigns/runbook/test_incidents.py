@@ -169,7 +169,7 @@ def test_a_full_quota_is_traced_freed_and_raised(make_site):
     accounts, holds = map(run, lines_of("A quota is full", DIR=site.data("n1")))
     assert "operator" in accounts
     assert "app" in holds
-    run("raftpay transfer --void stale")
+    run("raftpay transfer --void stale --id void-stale")
     run(f"{hold} second")
     site.edit("open_holds_max = 1", "open_holds_max = 10")
     site.restart_in_turn()
@@ -234,7 +234,7 @@ def test_a_wrong_payment_is_found_and_reversed(site):
     (listing,) = lines_of("A payment was wrong", DIR=site.data("n1"), **period)
     assert "wrong,operator" in run(listing)
     run("raftpay account unfreeze bank")
-    run("raftpay transfer --reverse wrong")
+    run("raftpay transfer --reverse wrong --id undo-wrong")
 
     site.check_books()
     with connect() as client:

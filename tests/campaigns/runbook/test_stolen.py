@@ -32,8 +32,8 @@ def test_a_stolen_token_is_revoked_and_its_payment_found_and_reversed(site):
     assert "remove_access shop" in printed[2]
     assert "theft" in printed[3]
     assert json.loads(run("raftpay account show ann --json"))["debits_posted"] == 500
-    assert "was revoked" in attempt("raftpay --certificate tls/shop.token transfer bank ann 5.00").stderr
-    run("raftpay --certificate tls/shop-2.token transfer bank ann 1.00")
+    assert "was revoked" in attempt("raftpay --certificate tls/shop.token transfer bank ann 5.00 --id t").stderr
+    run("raftpay --certificate tls/shop-2.token transfer bank ann 1.00 --id honest")
     site.check_books()
 
 
@@ -42,7 +42,7 @@ def test_a_compromised_node_is_locked_out_and_replaced_while_payments_go_on(site
     assert attempt(with_its_key).exit_code == ExitCode.OK
     site.kill("n2")
 
-    for line in lines_of("A node is compromised", HOST="127.0.0.5"):
+    for number, line in enumerate(lines_of("A node is compromised", HOST="127.0.0.5")):
         run(line)
         if " cert " in line:
             copy_and_reload(site, "n1")
@@ -51,7 +51,7 @@ def test_a_compromised_node_is_locked_out_and_replaced_while_payments_go_on(site
         if " member replace " in line:
             site.start("n6")
             wait_until(lambda: '"name":"n2"' not in "".join(run("raftpay member list --json").split()), "n2 is removed")
-        run("raftpay transfer bank ann 1.00")
+        run(f"raftpay transfer bank ann 1.00 --id step-{number}")
 
     # The new CA's certificate is public, so the thief may have it too.
     shutil.copy("tls/nodes-ca.crt", site.folder / "n2/tls")

@@ -126,7 +126,7 @@ async def test_a_revocation_succeeds_only_under_the_name_that_stops_the_certific
             assert words in refused.stderr
         assert json.loads((await run("access list --json")).stdout) == []
         assert (await run("access remove payroll")).stderr == "payroll has no access any more.\n"
-        assert "revoked" in (await run("transfer a b 1.00", "payroll")).stderr
+        assert "revoked" in (await run("transfer a b 1.00 --id t", "payroll")).stderr
         # That was the first audit event, which opened the audit log's accounts.
         assert "raftpay acts" in (await run("account list --json")).stdout
         assert "raftpay acts" not in (await run("account list")).stdout

@@ -13,7 +13,7 @@ from raftpay.local.cluster import LocalCluster
 from raftpay_cli.exits import ExitCode
 from tests.cli.payments.commands import answer, open_account, raftpay
 
-pytestmark = pytest.mark.usefixtures("this_cluster")
+pytestmark = pytest.mark.usefixtures("this_cluster", "at_terminal")
 
 
 def refusal(*words: str) -> tuple[str, str]:

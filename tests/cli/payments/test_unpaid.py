@@ -111,12 +111,12 @@ def test_what_has_not_paid_the_same_amount_is_no_equal_payment(payroll, amount, 
 def test_the_capture_of_a_released_hold_names_the_payment_that_has_replaced_it(payroll):
     payroll.fund()
     hold_id = payroll.pay_by_hand(flags=TransferFlag.PENDING)
-    raftpay("transfer", "--void", hold_id)
-    assert "make a new transfer" in refused("transfer", "--post", hold_id)
+    raftpay("transfer", "--void", hold_id, "--id", new_id())
+    assert "make a new transfer" in refused("transfer", "--post", hold_id, "--id", new_id())
 
     twin_id = payroll.pay_by_hand()
 
-    assert twin_id in refused("transfer", "--post", hold_id)
+    assert twin_id in refused("transfer", "--post", hold_id, "--id", new_id())
 
 
 def test_a_refusal_is_reported_even_if_the_cluster_then_stops_answering(payroll, monkeypatch):
