@@ -2,6 +2,7 @@
 
 import asyncio
 from datetime import UTC, datetime, timedelta, timezone
+from pathlib import Path
 
 import pytest
 
@@ -27,6 +28,8 @@ def test_each_place_takes_precedence_as_on_the_command_line(tmp_path, monkeypatc
     monkeypatch.setenv("RAFTPAY_ADDRESSES", "127.0.0.1:1, 127.0.0.1:9,\n")
     monkeypatch.setenv("RAFTPAY_TOKEN", "shop.secret")
     assert arguments_from_env({})["addresses"] == ["127.0.0.1:1", "127.0.0.1:9"]
+    monkeypatch.delenv("RAFTPAY_ADDRESSES")
+    monkeypatch.delenv("RAFTPAY_TOKEN")
 
     for port, name in enumerate(["raftpay-data/cluster.toml", "cluster.toml", "other.toml"], 2):
         (tmp_path / name).write_text(render_local(cluster_id="a", ports=[(1, port)]) + "[tls]\n")
@@ -88,19 +91,64 @@ def test_an_empty_credential_does_not_fall_back_to_the_operators(name):
         arguments_from_env({name: ""})
 
 
-@pytest.mark.parametrize(
-    ("variables", "is_logged"),
-    [
-        ({"RAFTPAY_ADDRESSES": "127.0.0.1:9"}, True),
-        ({"RAFTPAY_ADDRESSES": "127.0.0.1:2"}, False),
-        ({"RAFTPAY_ADDRESSES": "127.0.0.1:9", "RAFTPAY_CONFIG": "cluster.toml"}, False),
-        ({}, False),
-    ],
-)
-def test_a_file_that_was_merely_found_wins_and_says_so(tmp_path, monkeypatch, caplog, variables, is_logged):
-    (tmp_path / "cluster.toml").write_text(render_local(cluster_id="a", ports=[(1, 2)]))
-    for name, value in variables.items():
-        monkeypatch.setenv(name, value)
+def write_cluster_file(more=""):
+    Path("cluster.toml").write_text(render_local(cluster_id="a", ports=[(1, 2)]) + more)
 
-    assert arguments_from_env({})["addresses"] == ["127.0.0.1:2"]
-    assert (f"file={tmp_path / 'cluster.toml'} ignored=['127.0.0.1:9']" in caplog.text) == is_logged
+
+@pytest.mark.parametrize("config", ["", "cluster.toml"])
+@pytest.mark.parametrize(
+    "find", [Client.from_env, lambda: CliSettings().addresses(), lambda: CliSettings().data_directories()]
+)
+def test_a_cluster_file_and_the_addresses_of_another_cluster_are_an_error(monkeypatch, config, find):
+    write_cluster_file()
+    monkeypatch.setenv("RAFTPAY_CONFIG", config)
+    monkeypatch.setenv("RAFTPAY_ADDRESSES", "127.0.0.1:9")
+
+    with pytest.raises(ConfigError, match=r"two clusters are named: one at 127.0.0.1:9, .* unset RAFTPAY_ADDRESSES"):
+        find()
+
+
+def test_a_laptop_with_a_local_cluster_and_the_variables_of_production_can_choose_either(tmp_path, monkeypatch):
+    write_cluster_file()
+    local, production = ["127.0.0.1:2"], ["127.0.0.1:9"]
+    with pytest.raises(ConfigError, match="leave out `addresses`"):
+        Client.from_env(addresses=production)
+    assert arguments_from_env({})["addresses"] == local
+
+    monkeypatch.setenv("RAFTPAY_ADDRESSES", production[0])
+    assert CliSettings(given_addresses=tuple(production)).configured_addresses() == production
+    assert CliSettings(config=Path("cluster.toml")).configured_addresses() == local
+    monkeypatch.chdir(tmp_path.parent)
+    assert arguments_from_env({})["addresses"] == production
+
+
+def test_the_addresses_may_name_a_standby_beside_the_cluster_of_the_file(monkeypatch):
+    write_cluster_file()
+    monkeypatch.setenv("RAFTPAY_ADDRESSES", "127.0.0.1:2,127.0.0.1:9")
+
+    assert arguments_from_env({})["addresses"] == CliSettings().configured_addresses() == ["127.0.0.1:2"]
+
+
+@pytest.mark.parametrize("token", ["report.secret", ""])
+@pytest.mark.parametrize("certificate", [None, "tls/client-operator.crt"])
+@pytest.mark.parametrize("find", [lambda: arguments_from_env({})["certificate"], lambda: CliSettings().certificate()])
+def test_a_job_with_a_token_does_not_become_the_operator_beside_a_cluster_file(monkeypatch, find, certificate, token):
+    write_cluster_file("[tls]\n")
+    monkeypatch.setenv("RAFTPAY_TOKEN", token)
+    if certificate:
+        monkeypatch.setenv("RAFTPAY_CERTIFICATE", certificate)
+
+    with pytest.raises(ConfigError, match=r"two identities are named: RAFTPAY_TOKEN, and .*client-operator.crt"):
+        find()
+
+    monkeypatch.delenv("RAFTPAY_TOKEN")
+    monkeypatch.setenv("RAFTPAY_CERTIFICATE", "tls/report.token")
+    assert find() == Path("tls/report.token")
+
+
+def test_an_argument_overrides_the_token_in_the_variable(monkeypatch):
+    write_cluster_file("[tls]\n")
+    monkeypatch.setenv("RAFTPAY_TOKEN", "report.secret")
+
+    assert arguments_from_env({"token": "shop.secret"})["token"] == "shop.secret"
+    assert CliSettings(given_certificate=Path("shop.token")).certificate() == Path("shop.token")
