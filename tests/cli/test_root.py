@@ -285,6 +285,47 @@ def test_a_command_that_would_do_only_one_of_two_things_does_nothing(line: str) 
     assert (done.exit_code, "more than once with different values, but takes one" in done.stderr) == (2, True)
 
 
+def test_no_option_of_any_command_takes_the_next_option_for_its_value() -> None:
+    tried = 0
+    for words in [(), *all_commands()]:
+        command = root
+        for name in words:
+            command = command.get_command(click.Context(root), name)
+        for option in command.params:
+            if isinstance(option, click.Option) and not option.is_flag and not option._flag_needs_value:
+                with pytest.raises(click.UsageError, match=f"{option.opts[0]} lacks a value before --json"):
+                    command.make_context("raftpay", [option.opts[0], *["x"] * (option.nargs - 1), "--json"])
+                tried += 1
+    assert tried > 500
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "transfer a b 1.00 --id t --reference --pending",
+        "transfer a b 1.00 --id t --reference --pendign",
+        "transfer a b 1.00 --reference --id=t",
+        "transfer a b 1.00 --id t --reference -h",
+        "pay wages.csv --run --check",
+        "--certificate --json status",
+        "relay --config --json status",
+    ],
+)
+def test_an_unset_variable_before_an_option_stops_the_command(line: str) -> None:
+    done = raftpay(*line.split())
+
+    assert (done.exit_code, "as if a variable were not set" in done.stderr) == (2, True)
+
+
+@pytest.mark.parametrize("words", [["--reference=--pending"], ["--reference", "-- paid --"], ["--reference", "-5"]])
+def test_a_value_may_still_begin_with_a_dash(words: list[str]) -> None:
+    create = root.get_command(click.Context(root), "transfer").commands["create"]
+
+    given = create.make_context("raftpay", list(words)).params
+
+    assert (given["reference"], given["pending"]) == (words[-1].removeprefix("--reference="), False)
+
+
 def test_the_options_that_must_not_be_repeated_exist() -> None:
     for path, flags in SUBJECT_OPTIONS.items():
         command = root
