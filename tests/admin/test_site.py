@@ -105,15 +105,6 @@ def test_a_renewed_gateway_certificate_keeps_its_hosts_and_reaches_its_folder(tm
     assert "without a port" in raftpay("cert", "gateway", "edge", "edge:7300", config).stderr
 
 
-def test_a_certificate_that_grants_everything_by_default_comes_with_a_warning(tmp_path):
-    init(tmp_path / "pay", *NAMED)
-
-    def warns(*words):
-        return "Warning:" in raftpay("cert", "client", *words, f"--config={tmp_path}/pay/cluster.toml").stderr
-
-    assert [warns("ann"), warns("ben", "--role=all"), warns("eve", "--role=reader"), warns("eve")] == [1, 0, 0, 0]
-
-
 @pytest.mark.parametrize(
     ("options", "said"),
     [

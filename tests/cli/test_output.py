@@ -146,7 +146,7 @@ CHANGES = [
     "init --cluster pay --node n1=127.0.0.1 --node n2=127.0.0.2 --node n3=127.0.0.3",
     "cert ca --replace --config pay/cluster.toml",
     "cert node n1 --config pay/cluster.toml",
-    "cert client till --config pay/cluster.toml",
+    "cert client till --role payer --config pay/cluster.toml",
     "cert gateway g1 127.0.0.1 --config pay/cluster.toml",
 ]
 

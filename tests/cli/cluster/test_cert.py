@@ -62,6 +62,17 @@ def roles(pay: Path) -> dict[str, str | None]:
     return {Path(one["file"]).stem: one["role"] for one in shown}
 
 
+def test_a_new_name_needs_a_role_and_the_operator_is_renewed_without_one(pay: Path, monkeypatch) -> None:
+    monkeypatch.chdir(pay)
+
+    assert_usage_error(raftpay("cert", "client", "reports"), "--role is required")
+    assert "client-reports" not in roles(pay)
+
+    for words in (["reports", "--role", "reader"], ["operator"]):
+        assert raftpay("cert", "client", *words).exit_code == ExitCode.OK
+    assert roles(pay).items() >= {"client-reports": "reader", "client-operator": "all"}.items()
+
+
 def test_a_renewal_keeps_the_role_unless_another_is_given(pay: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(pay)
     certificate = pay / "tls" / "client-viewer.crt"
@@ -135,7 +146,7 @@ def test_a_ca_whose_replacement_was_interrupted_still_signs(
         assert_usage_error(raftpay("cert", "ca", "--replace", "--config", config), "the disk is full")
 
     assert raftpay("cert", "node", "n1", "--config", config).exit_code == 0
-    assert raftpay("cert", "client", "shop", "--config", config).exit_code == 0
+    assert raftpay("cert", "client", "shop", "--role", "payer", "--config", config).exit_code == 0
 
 
 def test_a_full_disk_leaves_no_half_made_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
