@@ -17,7 +17,7 @@ from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
 from raftpay.errors import ConfigError, CursorLost, Rejected
 from raftpay.log import LineFormatter
-from raftpay.protocol import Operations, RelayRequest, Role, SteerRelayRequest
+from raftpay.protocol import AccessName, Operations, RelayRequest, Role, SteerRelayRequest
 from raftpay.protocol.relays import ClusterLease, RelayProgress, RelayReply, RelayReport
 from raftpay.relay.position import EndpointPosition, sending_time_s
 from raftpay.relay.relay import Relay, metric_lines
@@ -277,7 +277,7 @@ async def test_only_its_own_token_moves_a_position_and_only_with_the_lease(tmp_p
 
             monkeypatch.setattr("raftpay.server.operations.relay_positions.ENDPOINTS_OF_OWNER_MAX", 1)
             assert await report(own, "one", "start", name="webhook.more") is None
-            await ledger.admin.remove_access("x")
+            await ledger.admin._ask(Operations.remove_access, AccessName("x"))
             assert [one.owner for one in await listed(ledger)] == ["relay"]
 
 

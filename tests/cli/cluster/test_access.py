@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -10,9 +11,11 @@ import pytest
 from click.testing import Result
 
 from raftpay import TransferQuery
+from raftpay.errors import Rejected
 from raftpay_cli.exits import ExitCode
 from raftpay_lab.bench.accounts import PREFIX
 from tests.cli.command_tree import raftpay
+from tests.cli.usage import assert_usage_error
 from tests.server.tls_cluster import running
 
 
@@ -56,11 +59,11 @@ async def test_access_is_given_used_revoked_and_on_record(in_process_nodes, tmp_
         assert empty.exit_code == kept.exit_code == ExitCode.USAGE
         assert (tls / "shop.token").read_text() == added.stdout
         assert not (tls / "new.token").exists()
-        assert "may have revoked nothing" in unknown.stderr
+        assert "nothing known was revoked" in unknown.stderr
         assert "no access any more" not in unknown.stderr
         assert "shpo" not in removed.stderr
         assert "the token is unknown, or was revoked" in late.stderr
-        assert {result.exit_code for result in (refused, again, oneself)} == {ExitCode.REFUSED}
+        assert {result.exit_code for result in (refused, again, oneself, unknown)} == {ExitCode.REFUSED}
         # It may have been sent under this id while the token was valid, or by somebody who may.
         assert late.exit_code == named.exit_code == ExitCode.OUTCOME_UNKNOWN
         assert [post.exit_code for post in posts] == [ExitCode.OK] * 2
@@ -130,3 +133,41 @@ async def test_a_revocation_succeeds_only_under_the_name_that_stops_the_certific
         # That was the first audit event, which opened the audit log's accounts.
         assert "raftpay acts" in (await run("account list --json")).stdout
         assert "raftpay acts" not in (await run("account list")).stdout
+
+
+async def test_a_revocation_can_be_repeated_but_a_mistyped_one_never_succeeds(in_process_nodes, tmp_path):
+    async with running(tmp_path) as (cluster, admin, tls):
+
+        async def run(line, certificate=tls / "client-operator.crt"):
+            options = ("--config", str(cluster.config.path), "--certificate", str(certificate))
+            return await asyncio.to_thread(raftpay, *line.split(), *options)
+
+        await run("access add shop-eu --role payer")
+        for _ in range(2):
+            assert (await run("access remove shopeu")).exit_code == ExitCode.REFUSED
+            assert (await run("access remove shop-eu")).exit_code == ExitCode.OK
+        with pytest.raises(Rejected, match="nothing known was revoked"):
+            await admin.remove_access("shopeu")
+
+        await run("cert client laptop --role reader")
+        elsewhere = shutil.copytree(tls, tmp_path / "elsewhere") / "client-laptop.crt"
+        (tls / elsewhere.name).unlink()
+        assert (await run("account list", elsewhere)).exit_code == ExitCode.OK
+        assert "the name is now blocked" in (await run("access remove laptop")).stderr
+        assert "revoked" in (await run("account list", elsewhere)).stderr
+
+
+async def test_a_repeated_grant_does_not_deny_that_its_file_may_have_a_valid_token(in_process_nodes, tmp_path):
+    async with running(tmp_path) as (cluster, _, tls):
+
+        async def run(line):
+            return await asyncio.to_thread(raftpay, *line.split(), "--config", str(cluster.config.path))
+
+        grant = f"access add shop --role payer --output {tls}/shop.token"
+        await run(grant)
+        again = await run(grant)
+
+        advice = f"--certificate {tls}/shop.token status"
+        assert_usage_error(again, advice)
+        assert "Nobody was given access" not in again.stderr
+        assert (await run(advice)).exit_code == ExitCode.OK

@@ -82,6 +82,7 @@ async def test_access_that_a_restore_brings_back_ends_before_the_ledger_opens(tm
     async with running(tmp_path) as (cluster, admin, tls):
         nodes = cluster.nodes.values()
         token = await admin.add_access("thief", Role.PAYER)
+        await admin.add_access("friend", Role.PAYER)
         # As after a restore.
         await until(lambda: len({(node.raft.applied_index, node.replica.journal.last_index) for node in nodes}) == 1)
         for node in nodes:
