@@ -44,6 +44,7 @@ def node_cost(cluster: LocalCluster, began_s: float, name: str = NODE) -> Cost:
 def open_and_pay(cluster: LocalCluster) -> None:
     with Client(cluster.addresses, deadline_s=DEADLINE_S) as client:
         client.open_books()
+        client.admit_writes()
         assert client.create_transfer(Transfer(new_id(), customer_id(0), FEES, 1)).is_ok
 
 

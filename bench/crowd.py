@@ -206,6 +206,7 @@ def main() -> None:
         report("restore", restore(folder / "restored", target, environment))
         with running(LocalCluster(folder / "restored", environment=environment), arguments.accounts) as crowd:
             crowd.client.open_books()
+            crowd.client.admit_writes()
             assert crowd.sample() == expected, "the restored ledger differs"
             crowd.pay(1)
             report("first payment", f"{time.monotonic() - began_s:.1f} s after the restore began")

@@ -32,7 +32,8 @@ RaftpayError
     ├── NotCommitted         this call had no effect: safe to send again
     ├── OutcomeUnknown       it may have happened: send the same request again, with the same ids
     └── Rejected             this call had no effect, and sending it again will not help
-        ├── BooksRestored    the ledger was restored since this client began: payments may be missing
+        ├── BooksRestored    the ledger was restored: payments may be missing
+        │   └── NotAdmitted  the ledger takes no writes until an operator admits them
         └── CursorLost       a cursor from before a restore, or from another ledger
 """
 
@@ -286,14 +287,19 @@ class Rejected(ClientError):
 
 
 class BooksRestored(Rejected):
-    """The ledger was restored from a backup since this client first used it, so this client's writes are refused.
+    """The ledger was restored from a backup and may have lost acknowledged payments, so this write is refused.
 
-    The restore may have lost acknowledged payments, and resending a lost one would execute it a second time. Find out
-    what is missing, then continue with a new client. If this error is the `rejection` of an OutcomeUnknown, retrying
-    will not reveal the outcome.
+    Every client gets this error until an operator has run `raftpay admit`. A client that used the ledger before the
+    restore gets it for good, because resending a lost payment would execute it a second time. Find out what is missing,
+    then continue with a new client. If this error is the `rejection` of an OutcomeUnknown, retrying will not reveal the
+    outcome.
     """
 
     code = "restored"
+
+
+class NotAdmitted(BooksRestored):
+    """The ledger was restored before this client first used it. The client can write after `raftpay admit`."""
 
 
 class CursorLost(Rejected):

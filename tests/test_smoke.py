@@ -49,6 +49,7 @@ def test_payments_survive_a_killed_leader_and_the_loss_of_all_disks(processes, t
     with LocalCluster(config.parent) as restored, Client(restored.addresses, deadline_s=60) as client:
         restored.wait_ready()
         answer("open", "--yes")
+        answer("admit", "--yes")
         answer("transfer", "ann", "bank", "0.80", "--id", "milk")
 
         assert [one and one.amount for one in client.lookup_transfers(["wage", "car", "bread"])] == [500, None, 120]

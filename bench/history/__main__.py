@@ -189,6 +189,7 @@ def measure_restore(site: Site) -> None:
     say(f"a restore of {site.wallet.transfer_count:,} transfers: {cost}")
     with site.running(is_slow=False), site.client() as client:
         client.open_books(deadline_s=DEADLINE_S)
+        client.admit_writes()
         client.create_transfers(site.batch(REFUND_EVERY)).raise_for_refusal()
         check_today(site, client)
 

@@ -5,9 +5,8 @@ have writers of their own. A client without a connection to a node takes over an
 (client/connection_reuse.py), which costs one more round trip.
 
 A ledger's lineage is a number that changes with every restore that may have lost payments. An ordinary client remembers
-the first lineage that it sees, and stops writing when it changes. That would not protect a gateway, which forgets it in
-a restart. So each write expects the lineage that its caller names, or else the one that the operator gave with
---lineage or `raftpay admit`.
+the first lineage that it sees, and stops writing when it changes. A gateway must go on without a restart, so each write
+expects the lineage that its caller names, or else the latest one that `raftpay admit` has approved.
 """
 
 import asyncio
@@ -36,19 +35,19 @@ def restored_problem(expected: int) -> ProblemError:
     """Build the error for a write that expects the lineage `expected`, which the ledger does not have."""
     return problem(
         "restored",
-        f"this write is for lineage {expected}, but the ledger has another: it was restored, and acknowledged "
-        "payments may be missing, or it is a test copy. The operator brings them back (`raftpay reconcile`), and "
-        f"then admits writes (`raftpay admit`, or --lineage). If you send the header {LINEAGE}, find out what is "
-        "missing, and then send the `lineage` of GET /v1/cluster",
+        f"this attempt had no effect. It is for lineage {expected}, but the ledger has another: it was restored, and "
+        "acknowledged payments may be missing, or it is a test copy. Send it again once the operator has brought them "
+        f"back (`raftpay reconcile`) and admitted writes (`raftpay admit`). If you send the header {LINEAGE}, find out "
+        "what is missing, and then send the `lineage` of GET /v1/cluster",
     )
 
 
 class AdmittedLineage:
     """Tracks the version of the ledger's history (lineage) expected by writes that lack a Raftpay-Lineage header."""
 
-    def __init__(self, lineage: int) -> None:
-        self.lineage = lineage
-        # The epoch in which `lineage` was admitted, or 0 while it is still the value of --lineage.
+    def __init__(self) -> None:
+        self.lineage = 0
+        # The epoch in which `lineage` was admitted, or 0 before the first loss.
         self._epoch_number = 0
         # The bootstrap ids of the clusters that the admitted ledger has replaced. They may still call themselves live.
         self._ancestors: Sequence[int] = ()
@@ -74,7 +73,7 @@ class AdmittedLineage:
         epoch = status.epoch
         # The epoch number grows with each restore. A lower one comes from a replaced cluster, so it is ignored.
         # A lineage of 0 means that no recovery has lost payments, so there is nothing to admit.
-        if epoch.is_open and epoch.lineage and epoch.is_admitted and epoch.number >= self._epoch_number:
+        if epoch.is_open and epoch.lineage and epoch.is_admitted is not False and epoch.number >= self._epoch_number:
             self.lineage = epoch.lineage
             self._epoch_number = epoch.number
             # A test copy has ancestors too, but it has replaced none of them.

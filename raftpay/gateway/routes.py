@@ -72,8 +72,6 @@ class ApiCall(msgspec.Struct):
     # For each token, the bytes of replies that were written but not yet read.
     unread: FairShare
     token: str
-    # The lineage (a number that changes with each loss of data) for which the operator has allowed writes.
-    admitted_lineage: int
     # True if the caller is resending a write that a restore lost. A refusal then leaves its id unused.
     is_repeat: bool = False
     # The status and extra headers of the reply, which the handler may change.

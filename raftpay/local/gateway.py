@@ -19,23 +19,17 @@ _GRACE_S: Final = 0.2
 
 
 class LocalGateway:
-    """Serves HTTP for a local cluster. If `port` is None, it uses the port of the last start, or else a free port.
+    """Serves HTTP for a local cluster. If `port` is None, it uses the port of the last start, or else a free port."""
 
-    `lineage` is the gateway's `--lineage` option: after a loss, it names the lineage in which writes are allowed.
-    """
-
-    def __init__(self, cluster: LocalCluster, *, port: int | None, lineage: int) -> None:
+    def __init__(self, cluster: LocalCluster, *, port: int | None) -> None:
         self._cluster = cluster
         self._port = port
-        self._lineage = lineage
         self._stop = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     def start(self, more_routes: Sequence[Route]) -> None:
         """Start the gateway. Call this after the nodes have bound their own ports. Raises ConfigError."""
-        options = GatewayOptions(
-            self._cluster.addresses, server.nodes_ca_of(self._cluster.config.certificate), self._lineage
-        )
+        options = GatewayOptions(self._cluster.addresses, server.nodes_ca_of(self._cluster.config.certificate))
         listener = self._listen(options)
         with open(self._cluster.directory / GATEWAY_URL_NAME, "w", opener=create_owned) as file:
             file.write(f"{server.url_of(listener, has_https=False)}\n")

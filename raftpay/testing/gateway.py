@@ -71,8 +71,8 @@ class GatewayServer:
         asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     async def _start(self) -> None:
-        # The gateway chooses its own port. It allows writes in lineage 0, that of a ledger which has had no loss.
-        self._gateway = LocalGateway(self._cluster, port=None, lineage=0)
+        # The gateway chooses its own port.
+        self._gateway = LocalGateway(self._cluster, port=None)
         self._gateway.start([])  # It has no extra routes.
 
     async def _stop(self) -> None:

@@ -83,6 +83,7 @@ def recovered_cluster(
         totals = ask_or_raise(address, Operations.trial_balance, ReadRequest()).totals
         with Client(cluster.addresses, deadline_s=RECOVERY_TIMEOUT_S) as client:
             client.open_books()
+            client.admit_writes()
         finding = pay_after_recovery(cluster, drill_log)
         yield Recovered(cluster, restored, {line.currency: line.debits_posted for line in totals})
         drill_log.findings.append(finding)

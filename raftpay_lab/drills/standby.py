@@ -97,6 +97,7 @@ def drill_promote(folder: Path, drill_log: DrillLog, say: Callable[[str], None])
         drill_log.moments["decided"] = time.monotonic()
         with Client(standby.addresses, deadline_s=RECOVERY_TIMEOUT_S) as client:
             client.take_over(accepts_loss=True)
+            client.admit_writes()
             drill_log.moments["restored"] = time.monotonic()
             recovery_point_ns = client.status().epoch.time
         finding = pay_after_recovery(standby, drill_log)

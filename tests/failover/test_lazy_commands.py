@@ -92,6 +92,7 @@ def test_hosts_restore_lazily_and_pay_before_the_history_arrives(tmp_path: Path)
 
     with new:
         run(new, "open --yes")
+        run(new, "admit --yes")
         check_pays_without_history(new, "there is no folder")
         new.kill("n3")
         away.rename(target)
@@ -116,6 +117,7 @@ def test_new_wages_are_paid_with_a_key_or_a_name_before_the_history_arrives(tmp_
 
     with new:
         run(new, "open --yes")
+        run(new, "admit --yes")
         assert pay("wages", range(1, 51), "--key Nr --run 2027-01") == (50, 0)
         assert pay("wages", range(1, 61), "--key Nr --run 2027-01") == (10, 50)
         assert pay("fees", range(100, 150), "--run fees") == (50, 0)

@@ -350,6 +350,7 @@ def test_the_new_clusters_backup_is_whole_at_once_and_expiry_takes_nothing_that_
     async def scenario() -> None:
         async with running(config) as (cluster, client):
             await client.open_books(replaces=BOOTSTRAP_ID)
+            await client.admit_writes()
             await client.create_transfer(batch(100)[0], wait_for_backup=True)
             leader = await cluster.leader()
             await until(lambda: any(node.shipping.shipped_index for node in cluster.nodes.values()))
@@ -397,6 +398,7 @@ def test_a_standby_whose_hosts_restored_lazily_takes_over_with_a_majority_and_wi
     async def scenario() -> None:
         async with running(config, "n1", "n2") as (cluster, client):
             await client.take_over(accepts_loss=True)
+            await client.admit_writes()
             assert await result_of(client, batch(100)[0]) is CreateTransferResult.CREATED
             assert all(node.raft.is_voter and node.replica.archive.is_partial for node in cluster.nodes.values())
 

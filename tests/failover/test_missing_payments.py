@@ -169,7 +169,7 @@ async def cluster_with_an_open_loss(clusters, settings):
     await run(await clusters.start(second), "open --yes")
     # Move the ledger's time to a later second than that of the loss, because `status` shows whole seconds.
     await asyncio.sleep(1)
-    await pay(second, "after-the-loss")
+    await run(second, "transfer alice bob 1.00 --id after-the-loss --repeat")
     return second
 
 
@@ -178,6 +178,7 @@ async def test_open_names_an_earlier_loss_after_a_restore_that_lost_nothing(make
     async with AsyncExitStack() as opened:
         clusters = make_clusters(opened)
         old = await cluster_with_an_open_loss(clusters, clusters.backup + SYNCHRONOUS)
+        await run(old, "admit --yes")
         new = await restore_synchronous(clusters, old)
 
         said = await run(new, "open --yes")

@@ -29,6 +29,7 @@ def test_wages_are_paid_and_copies_recognised_while_history_is_missing(tmp_path)
     async def scenario():
         async with running(config) as (cluster, client):
             await client.open_books()
+            await client.admit_writes()
             assert await pay("january.csv", WAGES) == 2
             assert await pay("february.csv", WAGES, run="february") == 2
             with pytest.raises(ConfigError, match=re.escape("shares payments with january.csv")):

@@ -41,6 +41,7 @@ def test_the_gap_is_filled_and_nothing_is_paid_twice(tmp_path: Path) -> None:
                 # A program that still runs would pay again what it does not find.
                 with pytest.raises(BooksRestored, match=r"the ledger was restored as of .* new client"):
                     client.create_transfer(Transfer("t", "a", "b", 1))
+                raftpay("admit", "--config", str(restored), "--yes")
                 again = pay_file(PayOptions(made.payments, new.addresses, workers=2))
 
                 assert (again.lines, again.rejected, again.created + again.exists) == (PAYMENTS, 0, PAYMENTS)

@@ -107,6 +107,7 @@ def check(directory: Path, plan: dict[str, Any], payers: Payers, opening: str) -
             there = [record for record in found if record is not None]
             doubtful = [record["id"] for record in plan["doubtful"]]
             assert None not in client.lookup_transfers(doubtful)
+            client.admit_writes()
             outcomes = client.create_transfers([payers.transfer(0), Transfer("new", debit, credit, 1)])
         new.kill_all()
     certain = {id_ for id_, time in told.items() if time <= plan["complete_until"]}

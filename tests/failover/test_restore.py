@@ -64,6 +64,7 @@ def test_what_was_acknowledged_before_a_backup_is_in_the_cluster_restored_from_i
         again_opened = CliRunner().invoke(root, ["open", "--config", str(restored), "--yes"])
         with Client(new.addresses) as client:
             found = [record for n in range(0, len(ids), 1000) for record in client.lookup_transfers(ids[n : n + 1000])]
+            client.admit_writes()
             again = client.create_transfers([last, Transfer("new", last.debit_account, last.credit_account, 1)])
         bootstrapped_anew = {status.founding_id for status in map(new.probe, new.names) if status}
         ledger_check = check_ledgers({name: new.address(name) for name in new.names}, deadline_s=20)

@@ -249,6 +249,7 @@ async def test_a_quota_stops_neither_a_restore_nor_a_standby_nor_a_replay(
             await take_over(new, accepts_loss=True)
             new = await standby.client(successor)
             assert (await new.call("replay", lost, ledger.time))[1] == bytes(2)
+            await new.call("admit_writes")
 
             assert (ledger.account_count >= 4, ledger.pending_count) == (True, 3)
             assert "open_holds_max" in (await new.refusal_of(new.send_transfers(holds[3])))[1]

@@ -52,7 +52,7 @@ def before(addresses):
         return lineage, web.get("/v1/changes?after=end")["next"].replace("-1-", "-2-")
 
 
-def after(addresses, old_lineage, old_cursor):
+def after(addresses, is_copy, old_lineage, old_cursor):
     body = {"debit_account": "a", "credit_account": "b", "amount": "1"}
     with in_thread(GatewayOptions(addresses)) as web:
         lineage = web.get("/v1/cluster")["lineage"]
@@ -61,8 +61,11 @@ def after(addresses, old_lineage, old_cursor):
         assert not web.get("/v1/cluster")["takes_payments"]
         assert web("GET", f"/v1/changes?after={old_cursor}").verdict[:2] == (410, "cursor")
         assert web("GET", f"/v1/changes/stream?after={old_cursor}").verdict[:2] == (410, "cursor")
-        assert web("PUT", "/v1/transfers/t2", body, Raftpay_Lineage=lineage).status == 201
-    with in_thread(GatewayOptions(addresses, lineage=int(lineage))) as web:
+        told = web("PUT", "/v1/transfers/t2", body, Raftpay_Lineage=lineage)
+        assert told.status == 201 if is_copy else told.verdict == REFUSED
+        with Client(addresses) as client:
+            client.admit_writes()
+    with in_thread(GatewayOptions(addresses)) as web:
         assert web("PUT", "/v1/transfers/t3", body, Raftpay_Lineage=old_lineage).verdict == REFUSED
         assert web.pay("t3", "a", "b", 1).headers["Raftpay-Lineage"] == lineage != old_lineage
         assert web.get("/v1/cluster")["takes_payments"]
@@ -70,7 +73,7 @@ def after(addresses, old_lineage, old_cursor):
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_copy", [False, True])
-async def test_a_new_gateway_refuses_writes_until_it_or_its_caller_is_told(run_cluster, tmp_path, is_copy):
+async def test_a_new_gateway_refuses_writes_until_they_are_admitted(run_cluster, tmp_path, is_copy):
     (target := tmp_path / "target").mkdir()
 
     async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
@@ -80,7 +83,7 @@ async def test_a_new_gateway_refuses_writes_until_it_or_its_caller_is_told(run_c
     async with running(restored(target, tmp_path / "new", is_copy=is_copy)) as new:
         await (await new.client(await new.leader())).call("open_books")
         await until(lambda: all(node.replica.machine.epoch.is_open for node in new.nodes.values()))
-        await asyncio.to_thread(after, new.config.client_addresses, *known)
+        await asyncio.to_thread(after, new.config.client_addresses, is_copy, *known)
 
 
 def admitting(web, addresses):

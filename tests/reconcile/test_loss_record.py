@@ -47,6 +47,7 @@ class Site:
 
     def pay(self, transfers):
         with Client(self.addresses) as client:
+            client.admit_writes()
             assert client.create_transfers(transfers).are_ok
 
 
@@ -157,6 +158,7 @@ def repeat_everywhere(live, web):
     reply = web("PUT", "/v1/transfers/out", body, Raftpay_Wait="backup", **repeat)
     assert (reply.status, reply.headers["Raftpay-Wait"], reply.headers["Raftpay-Repeat"]) == (201, "backup", "true")
     assert live.run("transfer", "a", "b", "0.07", "--id=other", "--repeat", "--wait-for-backup").exit_code == 0
+    assert live.run("admit", "--yes").exit_code == 0
     assert web("PUT", "/v1/transfers/new", body, Raftpay_Lineage=cluster["lineage"]).verdict[3] == "new_id"
 
 

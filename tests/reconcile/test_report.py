@@ -77,6 +77,7 @@ def test_what_a_restore_has_lost_is_listed_and_brought_back(tmp_path: Path) -> N
             there = [record for n in range(0, len(ids), 1000) for record in client.lookup_transfers(ids[n : n + 1000])]
         missing = acknowledged - {record.id for record in there if record is not None}
         assert raftpay("open", "--yes", "--config", str(config)).exit_code == ExitCode.OK
+        assert raftpay("admit", "--yes", "--config", str(config)).exit_code == ExitCode.OK
         (printed,) = (line for line in found.stderr.splitlines() if line.startswith("  raftpay pay"))
         paid = raftpay(*shlex.split(printed)[1:])
         for command in column(decide, "command"):

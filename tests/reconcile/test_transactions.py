@@ -53,6 +53,7 @@ def test_a_restore_keeps_them_and_their_cursors_and_gets_back_what_it_lost(tmp_p
         assert client.changes_page(before.cursor, rewinds=True).items == []
         found = raftpay("reconcile", "--config", str(config), *olds, "--csv", str(tmp_path / "lost.csv"))
         assert raftpay("open", "--yes", "--config", str(config)).exit_code == 0
+        assert raftpay("admit", "--yes", "--config", str(config)).exit_code == 0
         printed = [line for line in found.stderr.splitlines() if line.startswith("  raftpay")]
         for command in [*printed, *column(tmp_path / "lost.decide.csv", "command")]:
             done = raftpay(*shlex.split(command)[1:], "--config", str(config))

@@ -333,6 +333,7 @@ async def open_and_pay(cluster, *ids):
     await cluster.leader()
     async with AsyncClient(cluster.config.client_addresses) as client:
         await client.open_books()
+        await client.admit_writes()
         await pay(client, *ids)
 
 

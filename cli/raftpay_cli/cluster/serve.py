@@ -13,7 +13,7 @@ from raftpay.gateway.certificate import HttpsCertificate
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.routes import check_prefix
-from raftpay_cli.command import CliCommand, lineage_option, log_format_option, pass_settings
+from raftpay_cli.command import CliCommand, log_format_option, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit
 from raftpay_cli.settings import CliSettings
@@ -50,7 +50,6 @@ _FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
 )
 @click.option("--access-log", is_flag=True, help="Log every request, with its X-Request-Id and traceparent.")
 @log_format_option
-@lineage_option
 @pass_settings
 def serve(
     settings: CliSettings,
@@ -65,7 +64,6 @@ def serve(
     wait_max: int,
     access_log: bool,
     log_format: str,
-    lineage: int,
 ) -> int:
     """Serve the HTTP API under /v1, its description at /docs, and the dashboard at /.
 
@@ -90,7 +88,7 @@ def serve(
     addresses = settings.configured_addresses()
     limits = Limits(deadline_s=settings.deadline_s, idle_s_max=idle_timeout, wait_s_max=wait_max)
     nodes_ca = server.nodes_ca_of(settings.certificate())
-    options = GatewayOptions(addresses, nodes_ca, lineage, limits, prefix, proxies, has_access_log=access_log)
+    options = GatewayOptions(addresses, nodes_ca, limits, prefix, proxies, has_access_log=access_log)
     with server.listen(host, port, options, has_https=tls is not None) as listener:
         url = server.url_of(listener, has_https=tls is not None)
         emit({"url": url}, is_json=settings.is_json, table=lambda: [f"serving {url} (API: {url}/docs)"])

@@ -30,7 +30,7 @@ from raftpay.local.files import SECRET_NAME
 from raftpay.local.supervisor import Supervisor, SupervisorExit
 from raftpay.log import LineFormatter
 from raftpay_cli.cluster.zone_options import warn_of_zones, zone_options
-from raftpay_cli.command import CliCommand, data_option, lineage_option, pass_settings
+from raftpay_cli.command import CliCommand, data_option, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, say, styled_word, table
 from raftpay_cli.settings import DATA_DEFAULT, CliSettings
@@ -68,7 +68,6 @@ EXIT_CODES: Final = {
     help="The port of the HTTP API and the dashboard.  [default: as last time, or a free one]",
 )
 @click.option("--webhook", metavar="URL", help="Send events to URL, signed with the secret in DIR/webhook.secret.")
-@lineage_option
 @pass_settings
 def up(
     settings: CliSettings,
@@ -83,7 +82,6 @@ def up(
     detach: bool,
     http_port: int | None,
     webhook: str | None,
-    lineage: int,
 ) -> int:
     """Run a local cluster: one, three or five node processes, their data and logs in one directory.
 
@@ -114,7 +112,7 @@ def up(
     )
     if detach:
         # The other options shape the cluster's directory, which `_detach` sets up before it starts the child.
-        given = {"lineage": lineage, "http-port": http_port, "webhook": webhook}
+        given = {"http-port": http_port, "webhook": webhook}
         child_options = [f"--{name}={value}" for name, value in given.items() if value is not None]
         return _detach(settings, cluster, child_options, webhook)
     # Import late, because `down` and `--detach` need no HTTP server.
@@ -126,7 +124,7 @@ def up(
     # it our format, or it would leave out their time and their fields.
     if logging.lastResort is not None:
         logging.lastResort.setFormatter(LineFormatter())
-    gateway = LocalGateway(cluster, port=http_port, lineage=lineage)
+    gateway = LocalGateway(cluster, port=http_port)
     tester = DashboardTester(cluster)  # This serves the dashboard's buttons that start a load and inject faults.
     relay = LocalRelay(cluster, webhook, say=say)
 

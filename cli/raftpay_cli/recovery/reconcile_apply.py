@@ -207,7 +207,7 @@ def apply(
     for line in (*_advice(rest, refused, mode, scope.gaps), *loss_notes):
         say(line)
     if is_good and not replayer.status.epoch.is_admitted:
-        say("When nothing else is to come back, let the gateways take writes: `raftpay admit`.")
+        say("When nothing else is to come back, admit new payments: `raftpay admit`.")
     return code
 
 

@@ -166,7 +166,7 @@ def promote(settings: CliSettings, accept_loss: bool) -> int:
     "--admit",
     "admits",
     is_flag=True,
-    help="Let gateways write at once, before anybody has reconciled. Money of lost payments can then be spent again.",
+    help="Take new payments at once, before anybody has reconciled. Money of lost payments can then be spent again.",
 )
 @pass_settings
 def arm(settings: CliSettings, silence_s: float, admits: bool) -> int:
@@ -215,7 +215,7 @@ def _ask_if_synchronous(settings: CliSettings) -> bool:
 def _set_arming(settings: CliSettings, silence_s: float | None, *, admits: bool) -> int:
     """Arm the standby to promote itself after `silence_s` seconds of silence, or disarm it if that is None.
 
-    With `admits`, gateways may write right after such a promotion, without `raftpay admit`.
+    With `admits`, the ledger takes payments right after such a promotion, without `raftpay admit`.
     """
     _require_following(_wait_for_leader(settings))  # This raises unless the cluster is a standby.
     with open_client(settings) as client:
@@ -267,7 +267,7 @@ def _take_over(settings: CliSettings, *, is_switch: bool, accepts_loss: bool, sk
             "`raftpay reconcile --old DIR --apply` brings them back."
         )
     if epoch.is_admitted is False:  # None means that an older release is involved, which does not report this.
-        say("Gateways refuse writes until `raftpay admit`.")
+        say("New payments are refused until `raftpay admit`.")
     return ExitCode.OK
 
 
@@ -354,7 +354,7 @@ def _following_facts(following: FollowingInfo) -> Iterator[tuple[str, str]]:
         yield "self-promotion", "under way" if arming.state == "promoting" else f"armed by {arming.by}"
         if arming.state != "promoting":
             yield "silence", f"{arming.silent_s:.0f} s of {arming.silence_s:g} s"
-        yield "gateways write", "at once, before reconciliation" if arming.admits else "after `raftpay admit`"
+        yield "new payments", "at once, before reconciliation" if arming.admits else "after `raftpay admit`"
         yield "held back by", arming.held_back or "nothing"
     if following.has_other_cas:
         yield "warning", "it trusts other CAs than the primary: see `raftpay doctor`"

@@ -1,6 +1,6 @@
 """The commands that allow writes again after a recovery: `raftpay open` and `raftpay admit`.
 
-`open` makes a restored ledger writable. After a loss of data the gateways still refuse writes until `admit`, which
+`open` makes a restored ledger writable. After a loss of data the nodes still refuse payments until `admit`, which
 gives the operator time to reconcile.
 """
 
@@ -70,11 +70,13 @@ def open(settings: CliSettings, yes: bool, replaces: str | None) -> int:
         # lineage if it finds that none was, so a change of lineage here means that nothing is missing.
         say("Its backup was synchronous, and nothing is missing. Give all programs the addresses of its nodes.")
         say(UNLESS_TARGET_WAS_ABANDONED)
-    if not opened.is_admitted:
-        first = (
-            "" if preview.epoch.is_copy else " First bring back what was lost: `raftpay reconcile --old DIR --apply`."
+    if opened.is_copy:
+        say("Gateways refuse writes to a test copy until you run `raftpay admit`.")
+    elif not opened.is_admitted:
+        say(
+            "New payments are refused until you run `raftpay admit`. First bring back what was lost: "
+            "`raftpay reconcile --old DIR --apply`."
         )
-        say(f"Gateways refuse writes until you run `raftpay admit`.{first}")
     return ExitCode.OK
 
 
@@ -125,24 +127,24 @@ def _preview_facts(preview: Opening) -> Iterator[tuple[str, str]]:
 @click.option("--yes", is_flag=True, help="Admit writes without asking.")
 @pass_settings
 def admit(settings: CliSettings, yes: bool) -> int:
-    """Let all gateways take writes again after a loss, without a restart.
+    """Let the ledger take new payments again after a loss.
 
-    After a recovery that may have lost payments, gateways refuse writes as `restored`, unless they were started with
-    the new --lineage. First bring back what you can with `raftpay reconcile --apply`. Requires the role admin, and is
-    recorded in the ledger. Writes stay admitted until the next loss.
+    After a recovery that may have lost payments, the nodes refuse new accounts and payments as `restored`. First bring
+    back what you can with `raftpay reconcile --apply`. Requires the role admin, and is recorded in the ledger. Writes
+    stay admitted until the next loss.
     """
     with open_client(settings) as client:
         epoch = client.opening().epoch
         if not epoch.is_open:
             raise Rejected("the ledger is not open: run `raftpay open` first. Nothing was changed")
-        message = "Gateways take writes already; nothing was changed."
+        message = "Writes are admitted already; nothing was changed."
         if not epoch.is_admitted:
             say(_admission_warning(epoch, newest_status(settings, client)))
             if not yes and not is_confirmed("Admit writes?"):
                 say("Nothing was changed.")
                 return ExitCode.NOT_COMMITTED
             client.admit_writes()
-            message = "All gateways take writes now. Restart the programs that use the Python client."
+            message = "Writes are admitted. Restart the programs that used the Python client before the loss."
             settings.mark_done(message)
     emit({"is_admitted": True, "lineage": str(epoch.lineage)}, is_json=settings.is_json, table=lambda: [message])
     return ExitCode.DONE_BEFORE if epoch.is_admitted else ExitCode.OK

@@ -19,7 +19,7 @@ from raftpay.health.observations import ObservedNode
 from raftpay.health.status_checks import takes_payments
 from raftpay.indicators import SAMPLES_MAX, CatchUpInfo
 from raftpay.money.units import decimals_of
-from raftpay.protocol import EpochInfo, NodeStatus
+from raftpay.protocol import NodeStatus
 from raftpay.protocol.relays import EndpointInfo
 from raftpay.times import timestamp_of
 
@@ -113,13 +113,6 @@ def _node_view(node: ObservedNode, commit_index: int) -> NodeView:
     )
 
 
-def _is_admitted(epoch: EpochInfo, call: ApiCall) -> bool:
-    """Return whether the operator has allowed writes through this gateway since the ledger's last loss of data."""
-    # `admitted_lineage` is this gateway's --lineage. Its default of 0 matches a ledger that has never had a loss.
-    # `epoch.is_admitted` says that `raftpay admit` has let all gateways write.
-    return epoch.lineage == call.admitted_lineage or bool(epoch.lineage and epoch.is_admitted)
-
-
 @route("GET", "/v1/cluster")
 async def get_cluster(call: ApiCall) -> ClusterView:
     """Get the nodes, the leader, and the age of the backup."""
@@ -143,7 +136,7 @@ async def get_cluster(call: ApiCall) -> ClusterView:
         )
     newest = max(statuses, key=lambda status: (status.term, status.commit_index))
     leader = next((status for status in statuses if status.name == diagnosis.leader), None)
-    is_leader_ready = leader is not None and takes_payments(leader) and _is_admitted(leader.epoch, call)
+    is_leader_ready = leader is not None and takes_payments(leader) and leader.epoch.is_admitted is not False
     # This is a ShipperReport, whose field 1 says how far the backup lags. It is None without a backup.
     backup_report = best_shipper(leader or newest, statuses)
     return ClusterView(

@@ -19,7 +19,7 @@ from raftpay.errors import (
     TooLargeError,
 )
 from raftpay.server.rpc.callers import Caller
-from raftpay.wire.rpc import LACKS_HISTORY, LACKS_TIME
+from raftpay.wire.rpc import LACKS_ADMISSION, LACKS_HISTORY, LACKS_TIME
 
 # The following error codes all mean that the request had no effect.
 NOT_LEADER: Final = "not_leader"
@@ -36,6 +36,7 @@ PROTOCOL: Final = "protocol"
 BAD_TOKEN: Final = f"{FORBIDDEN}/token"
 UNSUPPORTED: Final = f"{INVALID}/unsupported"
 QUOTA: Final = f"{INVALID}/quota"
+NOT_ADMITTED: Final = f"{RESTORED}/{LACKS_ADMISSION}"
 WRITE_LACKS_HISTORY: Final = f"{OVERLOADED}/{LACKS_HISTORY}"
 QUERY_LACKS_HISTORY: Final = f"{UNAVAILABLE}/{LACKS_HISTORY}"
 # With this code the request may have taken effect, or still may.

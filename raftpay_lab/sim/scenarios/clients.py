@@ -17,6 +17,7 @@ from raftpay.client import AsyncClient, ClientError, NotCommitted, Rejected
 from raftpay.client.arguments import TRANSFER_EVENTS
 from raftpay.client.error_messages import RESTORED_ADVICE
 from raftpay.client.routing import Router
+from raftpay.errors import NotAdmitted
 from raftpay.ledger.types import Account, Transaction, Transfer
 from raftpay_lab.sim.checks.client_history import ClientHistory, legs_of
 from raftpay_lab.sim.trace import SimTrace
@@ -193,6 +194,8 @@ class Payer:
             # The client has noticed that a recovery lost payments, and advises a restart.
             if RESTORED_ADVICE in str(error):
                 self._work.note_loss(program)
+                return None
+            if isinstance(error, NotAdmitted):
                 return None
             if isinstance(error, Rejected) and error.code == "quota":
                 # Over the quota, the payer retries or gives up with equal chances.

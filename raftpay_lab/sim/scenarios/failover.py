@@ -398,7 +398,10 @@ class SimStandby:
                 elif (await client.status(deadline_s=1.0)).standing != "live":
                     await asyncio.sleep(RETRY_S)
                     continue
-                self.epoch = (await client.opening()).epoch
+                epoch = (await client.opening()).epoch
+                if not epoch.is_admitted:
+                    await client.admit_writes(deadline_s=1.0)
+                self.epoch = epoch
             except (NotCommitted, OutcomeUnknown):
                 await asyncio.sleep(RETRY_S)
             except Rejected as error:

@@ -155,6 +155,7 @@ async def use_and_complete(config: ClusterConfig) -> None:
     created = CreateTransferResult.CREATED, CreateTransferResult.EXISTS
     async with running(config) as (nodes, client):
         await client.open_books()
+        await client.admit_writes()
         assert await result_of(client, batch(100)[0]) in created
         assert await result_of(client, OLD) is CreateTransferResult.EXISTS
         assert await result_of(client, refund("z-refund", batch(25)[0])) in created

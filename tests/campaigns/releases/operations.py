@@ -39,7 +39,7 @@ def restore(make_nodes: MakeNodes, target: str) -> Nodes:
     nodes = make_nodes("restored")
     PRESENT.run(nodes.directory, ["must", f"restore --from {target}"])
     nodes.run(PRESENT)
-    PRESENT.run(nodes.directory, ["must", "open --yes"])
+    PRESENT.run(nodes.directory, ["must", "open --yes", "admit --yes"])
     return nodes
 
 

@@ -37,7 +37,8 @@ from raftpay.gateway.limits import Limits
 
 addresses, nodes_ca = json.loads(sys.argv[1])
 limits = Limits(body_s_max=2, idle_s_max=4, bulk_bytes_max=1_000_000, failed_logins_max=3)
-options = GatewayOptions(addresses, nodes_ca and Path(nodes_ca), 0, limits, "/ledger", has_access_log=bool(nodes_ca))
+settings = {"limits": limits, "prefix": "/ledger", "has_access_log": bool(nodes_ca)}
+options = GatewayOptions(addresses, nodes_ca and Path(nodes_ca), **settings)
 listener = server.listen("127.0.0.1", 0, options, has_https=False)
 print(listener.getsockname()[1], flush=True)
 load = getattr(server, "tls_context", None) or server.HttpsCertificate

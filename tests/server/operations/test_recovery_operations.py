@@ -61,11 +61,12 @@ async def test_a_restored_ledger_is_closed_until_somebody_opens_it(
 
         await client.call("open_books")
         await client.call("open_books")
+        await client.call("admit_writes")
 
         await until(lambda: leader.replica.ledger.pending_count == 0)
         assert (await client.result(client.send_transfers(Transfer("t", "alice", "bob", 1))))[1] == b"\0"
         await until(lambda: all(node.replica.machine.epoch.is_open for node in new.nodes.values()))
-        (record,) = (await client.call("account_transfers", {"account_id": "raftpay acts"}))["items"]
+        record, _ = (await client.call("account_transfers", {"account_id": "raftpay acts"}))["items"]
         assert record["reference"] == "a program on this machine open epoch 2"
 
         # Who knows the old ledger may know payments that this one lacks. The cursor is theirs, too.
