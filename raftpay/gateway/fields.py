@@ -33,8 +33,6 @@ Currency = Annotated[str, Meta(pattern=rf"^[A-Z0-9._-]{{1,{CURRENCY_LENGTH_MAX}}
 Whole = Annotated[float, Meta(multiple_of=1)]
 Code = Annotated[Whole, Meta(ge=0, le=CODE_MAX, description="A category of your own.")]
 Reference = Annotated[str, Meta(max_length=REFERENCE_LENGTH_MAX)]
-# A currency filter accepts "", because generated API clients send that default value explicitly.
-CurrencyFilter = Annotated[str, Meta(pattern=rf"^[A-Z0-9._-]{{0,{CURRENCY_LENGTH_MAX}}}\Z", examples=["EUR"])]
 # A key and a value of metadata.
 Key = Annotated[str, Meta(min_length=1, max_length=METADATA_KEY_LENGTH_MAX)]
 Value = Annotated[str, Meta(max_length=METADATA_VALUE_LENGTH_MAX)]
@@ -42,7 +40,7 @@ Metadata = Annotated[dict[Key, Value], Meta(max_length=METADATA_PAIRS_MAX)]
 When = Annotated[
     str,
     Meta(
-        description="An ISO 8601 date or time; UTC unless it has an offset. Empty for no bound.",
+        description="An ISO 8601 date or time; UTC unless it has an offset.",
         examples=["2026-01-31T12:00:00Z"],
     ),
 ]
@@ -66,7 +64,7 @@ IsFinal = Annotated[
     Meta(description="Whether it goes by value date and ends in a closed period. Null after the first page."),
 ]
 Notice = Annotated[str, Meta(description="Why the figures are final or not, for people. It may be empty.")]
-Cursor = Annotated[str, Meta(description="The `next` of the previous page. Send the same other parameters with it.")]
+Cursor = Annotated[str, Meta(description="The `next` of the previous page. It needs the same other parameters.")]
 Limit = Annotated[int, Meta(ge=1, le=1000, description="Items in a page, at most.")]
 
 AccountFlagName = Literal["debits_must_not_exceed_credits", "credits_must_not_exceed_debits", "closed", "linked"]

@@ -43,7 +43,7 @@ class SearchParams(PageParams, frozen=True):
             max_length=100, description="Only these; repeatable, and without other filters. Also for the ids . and .."
         ),
     ] = []
-    metadata: Annotated[str, Meta(pattern=r"^[^=]+=|^\Z", description="KEY=VALUE", examples=["order=1001"])] = ""
+    metadata: Annotated[str, Meta(pattern=r"^[^=]+=", description="KEY=VALUE", examples=["order=1001"])] = ""
 
     @property
     def pair(self) -> dict[str, str] | None:
@@ -96,6 +96,9 @@ def check_outcome(call: ApiCall, outcome: Outcome[Result], *, flags: int = 0, is
     if outcome.result == 0:  # 0 is CREATED in every result enum.
         call.status = 201
     elif outcome.is_ok:
+        if call.request.method == "PUT" and call.request.headers.get("If-None-Match") == "*":
+            detail = "found If-None-Match, but this id exists already, as you sent it. To get it, leave the header out"
+            raise problem("precondition", detail, field="If-None-Match")
         call.headers[REPLAYED] = "true"
     else:
         refused = refusal(

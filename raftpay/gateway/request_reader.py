@@ -200,7 +200,8 @@ def _check_chunked(headers: CIMultiDict[str]) -> None:
 
 
 def _malformed() -> ProblemError:
-    error = problem("malformed", "expected valid HTTP/1.1, with at most 8,190 bytes in the URL and in each header")
+    limits = f"at most {_HEADERS_MAX} headers, and at most {_LINE_BYTES_MAX:,} bytes in the URL and in each header"
+    error = problem("malformed", f"expected valid HTTP/1.1, with {limits}")
     # Do not claim that the payment never happened: a proxy may have broken only this attempt, after a good one.
     error.problem.happened = "not_this_time"
     return error

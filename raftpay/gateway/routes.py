@@ -22,6 +22,7 @@ from multidict import istr
 from raftpay.client.record_client import RecordClient
 from raftpay.errors import ConfigError
 from raftpay.gateway.connection import HttpRequest, ReplyStream
+from raftpay.gateway.cursors import with_bound_cursor
 from raftpay.gateway.doctor_cache import DoctorCache
 from raftpay.gateway.feeds import Feeds
 from raftpay.gateway.limits import ActiveTokens, Limits
@@ -175,6 +176,8 @@ def route(method: str, path: str, *, writes_ledger: bool = True, **options: Any)
         for note in getattr(types["return"], "__metadata__", ()):
             if isinstance(note, Documented):
                 types["return"] = note.kind
+        if "cursor" in getattr(types.get("query"), "__struct_fields__", ()):
+            handler = with_bound_cursor(handler, path)
         return Route(
             method,
             path,

@@ -37,3 +37,9 @@ def secure_cluster(processes, tmp_path_factory):
 def admin(secure_cluster):
     with Client(secure_cluster.addresses, certificate=secure_cluster.config.certificate) as client:
         yield client
+
+
+@pytest.fixture
+def proxies_allowed(monkeypatch):
+    """A gateway without tokens serves proxies and HTTP/1.0, as one with tokens does."""
+    monkeypatch.setattr("raftpay.gateway.authentication._check_no_proxy", lambda _: None)

@@ -44,7 +44,7 @@ def test_the_reply_is_the_ledgers_record_also_where_it_was_not_looked_up(web, ac
         assert (made.status, made.data) == (201, web("GET", f"/v1/transfers/{id_}").data)
 
 
-def test_replies_are_alike_whether_or_not_the_connection_stays_open(web, accounts):
+def test_replies_are_alike_whether_or_not_the_connection_stays_open(web, accounts, proxies_allowed):
     path = f"/v1/accounts/{accounts[0]}"
     kept, closed = web("GET", path), web("GET", path, Connection="close")
     request = f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()
@@ -119,6 +119,69 @@ def test_a_body_that_could_be_misread_is_refused_by_its_field(web, body, field):
 
     assert reply.verdict == (400, "malformed", "no", "never")
     assert reply.json.get("field") == field
+
+
+@pytest.mark.parametrize(
+    ("path", "others"),
+    [
+        ("transfers?reference={ann}", ["transfers?", "transfers?reference=other", "accounts?reference={ann}"]),
+        ("accounts?currency=EUR", ["accounts?"]),
+        ("holds?account={ann}", ["holds?"]),
+        (
+            "accounts/{ann}/transfers?direction=credit",
+            ["accounts/{ann}/transfers?", "accounts/{bank}/transfers?direction=credit"],
+        ),
+        ("accounts/{ann}/statement?from=2020-01-01", ["accounts/{bank}/statement?from=2020-01-01"]),
+        ("balances?depth=9", ["balances?depth=1"]),
+    ],
+)
+def test_a_cursor_continues_only_its_own_query(web, accounts, path, others):
+    bank, ann = accounts
+    for number in range(3):
+        web.make(f"/v1/holds/{ann}-{number}", debit_account=bank, credit_account=ann, amount="1", reference=ann)
+
+    def page(path, **more):
+        return web("GET", f"/v1/{path.format(bank=bank, ann=ann)}&{urlencode(more)}")
+
+    cursor = page(path, limit=1)["next"]
+
+    for other in others:
+        refused = page(other, cursor=cursor)
+        assert (refused.status, "the same parameters" in refused["detail"]) == (422, True)
+    assert page(path, cursor=cursor, limit=5).status == 200
+
+
+def test_no_parameter_may_be_empty_and_a_generated_client_sends_none_that_is(web, accounts):
+    tried = set()
+    for path, operations in web.get("/openapi.json")["paths"].items():
+        for parameter in operations.get("get", {}).get("parameters", ()):
+            if parameter["in"] == "query" and (name := parameter["name"]) != "cursor":
+                refused = web("GET", f"{path.replace('{id}', accounts[0])}?{name}=")
+
+                assert (refused.status, refused["field"]) == (400, name)
+                assert parameter["schema"].get("default") != ""
+                tried.add(name)
+    assert tried >= {"reference", "metadata", "prefix", "currency", "at", "to"}
+    assert web("GET", "/v1/transfers?cursor=").status == 200
+
+
+@pytest.mark.parametrize("key", ['""', '"', '"a";v=1', '"a","b"', '"a'])
+def test_a_key_that_is_empty_or_badly_quoted_is_no_id(web, accounts, key):
+    bank, ann = accounts
+    body = {"debit_account": bank, "credit_account": ann, "amount": "5"}
+
+    assert web("POST", "/v1/transfers", body, Idempotency_Key=key).verdict[:2] == (400, "malformed")
+    assert [web("POST", "/v1/transfers", body, Idempotency_Key=one).status for one in (f'"{ann}"', ann)] == [201, 200]
+
+
+def test_a_put_honours_a_condition_on_its_existence(web, accounts):
+    bank, ann = accounts
+    path, body = f"/v1/transfers/if-{ann}", {"debit_account": bank, "credit_account": ann, "amount": "5"}
+
+    assert web("PUT", path, body, If_Match="*").verdict[:2] == (412, "precondition")
+    assert web("PUT", path, body, If_None_Match="*").status == 201
+    assert web("PUT", path, body, If_None_Match="*").verdict[:3] == (412, "precondition", "not_this_time")
+    assert (web("PUT", path, body).status, web("GET", path, If_Match="*").status) == (200, 200)
 
 
 def test_what_is_missing_or_mistyped_is_named(web, accounts):
@@ -291,16 +354,14 @@ def test_the_balances_in_the_event_of_a_transaction_have_their_currency(web, acc
     assert [(one["currency"], one["decimals"]) for one in event["balances"].values()] == [("EUR", 2)] * 2
 
 
-def test_a_statement_that_does_not_add_up_is_cut_off(web, accounts, monkeypatch, caplog):
+def test_a_statement_that_does_not_add_up_is_cut_off(web, accounts, monkeypatch, caplog, proxies_allowed):
     monkeypatch.setattr(statement.StatementState, "difference", lambda _: (1, 0))
 
     received = b""
     with contextlib.suppress(ConnectionError):
         received = web.raw(f"GET /v1/accounts/{accounts[0]}/camt053 HTTP/1.0\r\n\r\n".encode())
 
-    # HTTP/1.0 looks like a proxy. The gateway warns of that unless it has just done so for another test.
-    logged = [message for message in caplog.messages if not message.startswith("NO AUTHENTICATION")]
-    assert (b"</Document>" in received, b"problem+json" in received, logged) == (False, False, [])
+    assert (b"</Document>" in received, b"problem+json" in received, caplog.messages) == (False, False, [])
 
 
 def test_an_iso_20022_message_is_paid_once_and_answered(web):

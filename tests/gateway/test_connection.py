@@ -16,6 +16,8 @@ from raftpay.gateway.limits import Limits
 from raftpay.gateway.routes import ApiCall, route
 from tests.gateway.web import certify, in_thread, request_of
 
+pytestmark = pytest.mark.usefixtures("proxies_allowed")
+
 HEALTH = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
 LAST = b"GET /none HTTP/1.0\r\n\r\n"
 UPLOAD = (
@@ -158,6 +160,12 @@ def test_requests_are_framed_as_the_standard_says(connect, name):
 def test_a_header_that_never_ends_is_refused(connect):
     with connect(HEALTH[:-2] + b"X: " + b"x" * 50_000) as (_, stream):
         assert statuses(stream.read()) == [400]
+
+
+def test_too_many_headers_are_named_as_that(web):
+    reply = web.raw(HEALTH[:-2] + b"".join(b"X-%d: 1\r\n" % number for number in range(130)) + b"\r\n")
+
+    assert (statuses(reply), b"at most 128 headers" in reply) == ([400], True)
 
 
 def test_a_refusal_of_a_body_that_is_held_back_says_that_the_connection_closes(connect):

@@ -1,7 +1,7 @@
 """What proxies and their probes need of a gateway. test_nginx.py has a real one."""
 
 import json
-import logging
+import re
 import urllib.request
 
 import pytest
@@ -138,15 +138,11 @@ def test_an_event_source_hears_of_an_outage_by_an_event_and_keeps_its_place(web)
     assert web("GET", f"{path}?after=nonsense", Accept="text/event-stream").status == 422
 
 
-@pytest.mark.parametrize("sign", ["1.1\r\nX-Forwarded-For: 192.0.2.1", "1.0"])
-def test_a_gateway_without_tokens_warns_of_a_proxy(caplog, monkeypatch, sign):
-    logger = logging.getLogger("raftpay.gateway")
-    monkeypatch.setattr(logger, "handlers", [caplog.handler])
-    monkeypatch.setattr(logger, "propagate", False)
-    with nowhere() as web:
-        web("GET", "/healthz")
-        assert not caplog.text
-        for _ in range(2):
-            assert b"200 OK" in web.raw(f"GET / HTTP/{sign}\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode())
+@pytest.mark.parametrize("sign", ["1.1\r\nX-Forwarded-For: 192.0.2.1", "1.1\r\nVia: 1.1 tunnel", "1.0"])
+def test_a_gateway_without_tokens_refuses_a_proxy_and_serves_a_direct_caller(sign):
+    def reply_to(version):
+        return web.raw(f"GET / HTTP/{version}\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode())
 
-    assert caplog.text.count("NO AUTHENTICATION") == 1
+    with nowhere() as web:
+        assert re.search(rb"(?s) 403 Forbidden.*directly with HTTP/1.1", reply_to(sign))
+        assert b" 200 OK" in reply_to("1.1")

@@ -16,7 +16,7 @@ from tests import hosts
 from tests.campaigns.systemd import debian
 from tests.gateway.web import Http, certify, in_thread
 
-pytestmark = pytest.mark.usefixtures("outside_programs")
+pytestmark = pytest.mark.usefixtures("outside_programs", "proxies_allowed")
 
 
 @pytest.fixture(params=["nginx", "haproxy"])

@@ -19,7 +19,6 @@ from raftpay.gateway.fields import (
     Amount,
     Code,
     Currency,
-    CurrencyFilter,
     Id,
     Metadata,
     Reference,
@@ -155,9 +154,7 @@ class AnyTransferBody(_Details, frozen=True):
 
 
 class OpenHolds(PageParams, frozen=True):
-    account: Annotated[Id, Meta(description="Only those that debit or credit it. It may not be empty.")] | UnsetType = (
-        UNSET
-    )
+    account: Annotated[Id, Meta(description="Only those that debit or credit it.")] | UnsetType = UNSET
 
 
 class PeriodParams(PageParams, frozen=True, rename={"since": "from", "until": "to"}):
@@ -168,12 +165,12 @@ class PeriodParams(PageParams, frozen=True, rename={"since": "from", "until": "t
 
 
 class AccountTransfersParams(PeriodParams, frozen=True):
-    direction: Literal["", "debit", "credit"] = ""
+    direction: Literal["debit", "credit"] | UnsetType = UNSET
 
 
 class TransferSearch(SearchParams, frozen=True, rename={"since": "from", "until": "to"}):
     reference: Reference = ""
-    currency: CurrencyFilter = ""
+    currency: Currency = ""
     since: When = ""
     until: Until = ""
     zone: Zone = "utc"
@@ -325,7 +322,7 @@ async def list_account_transfers(call: ApiCall, query: AccountTransfersParams) -
     period = await _period_in_zone(call, query)
     paging = query.limit, query.newest_first, query.cursor
     # None stands for `code`, by which this route does not filter.
-    ledger_query = AccountQuery(call.id, period.first, period.last, None, query.direction, *paging)
+    ledger_query = AccountQuery(call.id, period.first, period.last, None, query.direction or "", *paging)
     page = await call.client.account_transfers(ledger_query)
     # An empty page may mean that the account does not exist, which must give a 404.
     if not page.items:
