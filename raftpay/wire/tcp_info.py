@@ -1,13 +1,17 @@
 """Reads the kernel's statistics of a TCP socket, with Linux's TCP_INFO option.
 
-Servers use them to notice clients that gave up while they waited, and nodes to size their send buffers. On other
-systems, or if the call fails, the defaults of `TcpInfo` describe a new, established connection.
+Servers use them to notice clients that gave up while they waited, nodes to size their send buffers, and clients to tell
+a slow upload from a silent node. On other systems, or if the call fails, the defaults of `TcpInfo` describe a new,
+established connection.
 """
 
+import asyncio
 import contextlib
+import fcntl
 import socket
 import struct
 import sys
+import termios
 from typing import Final, NamedTuple
 
 # Picks five fields out of `struct tcp_info` in linux/tcp.h, and skips the bytes between them: tcpi_state, tcpi_unacked,
@@ -37,3 +41,12 @@ def tcp_info(tcp_socket: socket.socket) -> TcpInfo:
             # No TCP state has the number 0, so 0 means that the system has not filled in the field.
             return TcpInfo(state or ESTABLISHED, queued, age_ms / 1000, retransmits, rate_bytes_s)
     return TcpInfo()
+
+
+def unacknowledged_bytes(transport: asyncio.WriteTransport) -> int:
+    """Return how much of what was written the other host has yet to acknowledge. Only Linux tells the kernel's part."""
+    in_kernel = 0
+    if sys.platform == "linux" and (tcp_socket := transport.get_extra_info("socket")) is not None:
+        with contextlib.suppress(OSError):
+            (in_kernel,) = struct.unpack("i", fcntl.ioctl(tcp_socket.fileno(), termios.TIOCOUTQ, bytes(4)))
+    return transport.get_write_buffer_size() + in_kernel

@@ -16,6 +16,8 @@ from raftpay.server.rpc.calls import OVERLOADED, PROTOCOL
 CHECK_INTERVAL_S: Final = 1.0
 # A caller can always keep this many connections with unread replies until they time out, even if memory is short.
 _SLOW_READERS_KEPT: Final = 2
+# The timeout of a long message begins anew each time that this many more of its bytes have arrived.
+_PROGRESS_BYTES: Final = 64 * 1024
 
 
 class WatchedConnection(Protocol):
@@ -46,8 +48,8 @@ class SlowClientGuard:
 
     def __init__(self, limits: LimitsConfig) -> None:
         self._limits = limits
-        # For each connection with an incomplete message: (when it began, its size). Each read moves its connection to
-        # the end, so the one that has sent nothing for the longest time comes first.
+        # For each connection with an incomplete message: (when its timeout began, its size). Each read moves its
+        # connection to the end, so the one that has sent nothing for the longest time comes first.
         self._incomplete: dict[WatchedConnection, tuple[float, int]] = {}
         self._incomplete_bytes = 0
         # For each connection with unread replies: (when the client last read, the bytes left then). `_unread_bytes` is
@@ -69,7 +71,8 @@ class SlowClientGuard:
         since_s, previous_bytes = self._incomplete.pop(client, (now_s, 0))
         self._incomplete_bytes += part_bytes - previous_bytes
         if part_bytes:
-            self._incomplete[client] = now_s if is_new else since_s, part_bytes
+            has_progressed = is_new or part_bytes // _PROGRESS_BYTES > previous_bytes // _PROGRESS_BYTES
+            self._incomplete[client] = now_s if has_progressed else since_s, part_bytes
             while self._incomplete_bytes > (limit := self._limits.waiting_bytes_max):
                 self._disconnect(
                     _connections_of_top_caller({other: size for other, (_, size) in self._incomplete.items()})[0],
@@ -107,9 +110,8 @@ class SlowClientGuard:
             if client.is_held_back:
                 self._incomplete[client] = now_s, part_bytes  # The node causes this delay, so restart the timeout.
             elif now_s - since_s >= timeout_s:
-                self._disconnect(
-                    client, PROTOCOL, f"a message was incomplete {timeout_s} s after its first byte (message_timeout_s)"
-                )
+                too_little = f"less than {_PROGRESS_BYTES // 1024} KiB of a message came in {timeout_s} s"
+                self._disconnect(client, PROTOCOL, f"{too_little}, and it is incomplete (message_timeout_s)")
         self._unread_bytes = 0
         for client, (since_s, previous_bytes) in list(self._unread.items()):
             unsent = client.unsent_bytes

@@ -47,8 +47,21 @@ def test_a_message_has_a_time_limit_from_its_first_byte(slow_clients: SlowClient
     slow_clients.received(quick, 10, is_new=True, now_s=9.0)
     slow_clients.look(10.0)
 
-    assert slow.told == "protocol: a message was incomplete 10.0 s after its first byte (message_timeout_s)"
+    assert slow.told == (
+        "protocol: less than 64 KiB of a message came in 10.0 s, and it is incomplete (message_timeout_s)"
+    )
     assert quick.told == ""
+
+
+def test_a_long_message_has_time_for_as_long_as_it_keeps_coming() -> None:
+    slow_clients, client = SlowClientGuard(LimitsConfig(message_timeout_s=10.0)), Stopped()
+    for second in range(100):
+        slow_clients.received(client, 8192 * (second + 1), is_new=False, now_s=second)
+        slow_clients.look(second)
+    assert client.told == ""
+
+    slow_clients.look(110.0)
+    assert "message_timeout_s" in client.told
 
 
 def test_a_client_that_is_held_back_is_not_to_blame(slow_clients: SlowClientGuard) -> None:
