@@ -56,6 +56,7 @@ def _original(name: str) -> Any:
 # The unpatched functions are bound at import, so that later monkey-patching does not affect them.
 real_lock: Final[Callable[[], threading.Lock]] = _original("allocate_lock")
 real_thread_id: Final[Callable[[], int]] = _original("get_ident")
+native_thread_id: Final[Callable[[], int]] = _original("get_native_id")
 _start_new_thread: Final = _original("start_new_thread")
 
 

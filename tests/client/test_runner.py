@@ -1,6 +1,7 @@
 """The client where Python programs live: forks, greenlets, signal handlers, garbage collection, servers, queues."""
 
 import asyncio
+import ctypes
 import gc
 import multiprocessing
 import os
@@ -130,6 +131,31 @@ def test_a_fork_waits_until_the_thread_is_between_two_callbacks(processes, monke
         assert is_held.wait(LIMIT_S)
 
         assert in_a_child(lock.locked) is False
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lists a process's threads")
+@pytest.mark.parametrize("ending", ["close", "fork after garbage collection"])
+def test_the_system_has_ended_the_thread_before_a_child_could_inherit_its_locks(processes, monkeypatch, ending) -> None:
+    monkeypatch.setattr(runner, "FORK_TIMEOUT_S", LIMIT_S)
+    libc, key = ctypes.CDLL(None), ctypes.c_uint()
+    # OpenSSL cleans up in such a destructor, which runs after Python has left the thread. This one sleeps.
+    libc.pthread_key_create(ctypes.byref(key), libc.usleep)
+
+    async def end_slowly(_) -> Path:
+        libc.pthread_setspecific(key, ctypes.c_void_p(300_000))
+        return Path(f"/proc/self/task/{threading.get_native_id()}")
+
+    client = Client(["127.0.0.1:1"])
+    thread = client._run(end_slowly, LIMIT_S)
+    if ending == "close":
+        client.close()
+    else:
+        del client
+        gc.collect()
+        in_a_child(int)
+
+    assert not thread.exists()
+    libc.pthread_key_delete(key)
 
 
 def test_a_call_ends_though_the_thread_is_stuck(monkeypatch: pytest.MonkeyPatch) -> None:
