@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from nats.js import JetStreamContext
 from nats.js.api import RePublish, StreamSource
 
-from raftpay.relay.endpoints import DeliveryError
+from raftpay.relay.endpoints import ANSWER_S_MAX, DeliveryError
 from tests.relay.receivers import Brokers, event, send_all, sender, until
 
 pytestmark = pytest.mark.usefixtures("outside_programs")
@@ -64,9 +64,65 @@ async def test_two_endpoints_share_a_stream_one_event_at_a_time(tmp_path, other)
             assert sequences(await bus.stored(f"{subject}.transaction.made")) == list(range(1, 51))
 
 
-async def test_a_stream_that_has_this_one_as_its_source_gets_every_event(tmp_path):
+@pytest.mark.medium
+@pytest.mark.parametrize("is_empty", [True, False])
+async def test_an_event_that_another_stream_has_taken_is_not_confirmed(tmp_path, is_empty):
     async with Brokers(tmp_path) as bus, await bus.connect() as client, sender(tmp_path, bus.table()) as to:
         streams = client.jetstream()
+        await streams.add_stream(name="S", subjects=["pay.>"])
+        with pytest.raises(DeliveryError, match=r"no stream takes raftpay.>: S is down, or lacks that subject"):
+            await to.send([event(1)])
+        await streams.add_stream(name="TRIAL", subjects=["raftpay.>"])
+        if not is_empty:
+            await streams.publish("raftpay.old")
+
+        # The second attempt at the event gets the answer "duplicate".
+        for attempt in (to.send_test, lambda: to.send([event(1), event(2)]), lambda: to.send([event(1), event(2)])):
+            with pytest.raises(DeliveryError, match=r"the stream TRIAL takes raftpay.>, expected S"):
+                await attempt()
+
+        await streams.delete_stream("TRIAL")
+        await streams.update_stream(name="S", subjects=["raftpay.>"])
+        await send_all(to, [event(1), event(2)])
+        assert sequences(await bus.stored()) == [1, 2]
+
+
+async def test_an_event_keeps_its_id_however_long_ago_an_earlier_event_was_in_process(tmp_path):
+    """Only a replicated stream of a newer NATS answers "in process", so a subscriber plays the stream."""
+    ids = []
+
+    async def answer(message):
+        ids.append(message.headers["Nats-Msg-Id"])
+        ack = {"seq": len(ids)} if len(ids) % 2 == 0 else {"error": {"err_code": 10158, "description": "in process"}}
+        await client.publish(message.reply, json.dumps({"stream": "S", **ack}).encode())
+
+    async with Brokers(tmp_path) as bus, await bus.connect() as client:
+        await client.subscribe("raftpay.>", cb=answer)
+        await client.flush()
+        async with sender(tmp_path, f'[nats.bus]\nurl = "{bus.url}"\nafter = "start"') as to:
+            for number in (1, 2):
+                with pytest.raises(DeliveryError, match="in process"):
+                    await to.send([event(number)])
+                assert await to.send([event(number)]) == 1
+                to._in_process_since_s -= ANSWER_S_MAX + 1
+
+    assert ids == ["raftpay:ab-1-2"] * 2 + ["raftpay:ab-2-2"] * 2
+
+
+async def test_a_server_that_wants_the_tls_handshake_first_is_explained(tmp_path):
+    """Such a server hangs up without a greeting. NATS has the setting only from 2.10.4 on."""
+    async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1") as server:
+        text = f'[nats.bus]\nurl = "tls://127.0.0.1:{server.sockets[0].getsockname()[1]}"\nafter = "start"'
+        assert "handshake_first" in await outcome(tmp_path, text)
+
+
+@pytest.mark.parametrize("streams_before", [0, 256])
+async def test_a_stream_that_has_this_one_as_its_source_gets_every_event(tmp_path, streams_before):
+    async with Brokers(tmp_path) as bus, await bus.connect() as client, sender(tmp_path, bus.table()) as to:
+        streams = client.jetstream()
+        # NATS lists the streams by name, in pages of 256.
+        for number in range(streams_before):
+            await streams.add_stream(name=f"A{number}", storage="memory")
         await streams.add_stream(name="S", subjects=["raftpay.>"])
         await streams.add_stream(name="ALL", subjects=["more"], sources=[StreamSource("S")])
         await streams.publish("more")
@@ -153,17 +209,16 @@ async def outcome(folder, text):
         return str(error)
 
 
-async def test_a_password_may_be_encoded_and_tls_is_never_plain_text(tmp_path):
+async def test_a_password_is_percent_encoded_and_tls_is_never_plain_text(tmp_path):
     async with Brokers(tmp_path, settings='authorization {user: ann, password: "a/b%41"}') as bus:
 
         def table(start, more=""):
             return bus.table(more, url=bus.url.replace("nats://", start))
 
-        assert await outcome(tmp_path, table("nats://ann:a/b%41@")) == "stored"
         assert await outcome(tmp_path, table("nats://ann:a%2Fb%2541@")) == "stored"
-        assert "Authorization" in await outcome(tmp_path, table("nats://ann:wrong@"))
-        assert "secure connection" in await outcome(tmp_path, table("tls://ann:a/b%41@"))
-        assert "found 1, expected 3" in await outcome(tmp_path, table("nats://ann:a/b%41@", "replicas = 3"))
+        assert "Authorization" in await outcome(tmp_path, table("nats://ann:a/b%41@"))
+        assert "secure connection" in await outcome(tmp_path, table("tls://ann:a%2Fb%2541@"))
+        assert "found 1, expected 3" in await outcome(tmp_path, table("nats://ann:a/b%2541@", "replicas = 3"))
 
 
 class NKey:
