@@ -172,6 +172,16 @@ BAD_FILES = {
         GOOD + '[backup]\ntarget = "/mnt/backup"\n',
         '[backup] target: found "/mnt/backup", expected file:///FOLDER with the whole path, or s3://BUCKET/PREFIX',
     ),
+    "target_with_fragment": (
+        GOOD + '[backup]\ntarget = "s3://pay/a#b"\n',
+        "[backup] target: found # after 's3://pay/a', which ends the name in a URL. To use that target, "
+        "remove the rest. For a name with # or ?, write them as %23 and %3F",
+    ),
+    "source_with_query": (
+        GOOD + '[standby]\nsource = "file:///mnt/a?b"\n',
+        "[standby] source: found ? after 'file:///mnt/a', which ends the name in a URL. To use that target, "
+        "remove the rest. For a name with # or ?, write them as %23 and %3F",
+    ),
     "synchronous_without_lease": (
         GOOD + '[backup]\ntarget = "file:///mnt/backup"\nsynchronous = true\n',
         "[backup] synchronous: found no lease_s beside it, expected one such as lease_s = 3",

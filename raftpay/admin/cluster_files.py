@@ -28,7 +28,7 @@ from raftpay.addresses import is_loopback, split_address
 from raftpay.admin.certificates import make_authorities, make_client_certificate, make_node_certificate
 from raftpay.atomic_file import rewrite
 from raftpay.backup.keys import BackupKeys, make_key_files
-from raftpay.config import ClusterConfig, NodeConfig, check_zones, name_complaint, parse
+from raftpay.config import ClusterConfig, NodeConfig, check_store_url, check_zones, name_complaint, parse
 from raftpay.errors import ConfigError
 from raftpay.protocol import MemberInfo
 from raftpay.storage.directory import IDENTITY_NAME as DIRECTORY_IDENTITY
@@ -182,8 +182,7 @@ def make_cluster(
 
 
 def _backup_section(url: str, lease_s: float | None, *, is_synchronous: bool) -> str:
-    if url.startswith("file://") and set(url) & set("#?"):
-        raise ConfigError(f"--backup {url}: in a URL, # and ? end the folder's name. Write them as %23 and %3F")
+    check_store_url(url, "--backup: ")
     if re.search(r"[\x00-\x1f\x7f]", unquote(url)):
         raise ConfigError(f"--backup: found a control character in {url!r}, expected a name without any")
     if url.startswith("s3:///"):

@@ -5,6 +5,7 @@ the target. An armed standby relies on that promise. So a node that starts with 
 promise back in the earlier one (server/node.py).
 """
 
+import re
 from functools import partial
 from typing import Final
 
@@ -32,7 +33,8 @@ def withdraw_lease(replica: Replica, cluster_id: str, url: str, environment: Bac
     is_done = False
 
     def withdraw() -> None:
-        store = environment.open_store(url)
+        # A recorded URL may have a query or a fragment, which was never a part of the store's name.
+        store = environment.open_store(re.split("[?#]", url)[0])
         if not store.list(STATES, limit=1):
             raise StorageError(f"{url} has no backup. Is it mounted?")
         succession = SuccessorRecord(store, cluster_id, replica.raft.bootstrap_id)

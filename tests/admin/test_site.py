@@ -119,6 +119,7 @@ def test_a_renewed_gateway_certificate_keeps_its_hosts_and_reaches_its_folder(tm
         (["--token=operator=reader"], "is taken"),
         (["--backup=/mnt/backup"], "file:///FOLDER"),
         (["--backup=file:///srv/a#b"], "%23"),
+        (["--backup=s3://pay/a?b"], "--backup: found ? after 's3://pay/a'"),
         (["--backup=file:///srv/a%0Ab"], "control character"),
         (["--backup=s3:///pay"], "no bucket"),
         (["--zone=a=n1,n2"], "no zone for n3"),

@@ -178,12 +178,22 @@ def test_what_a_killed_writer_left_is_found_a_day_later(tmp_path: Path) -> None:
     assert abandoned_parts(store, now_ns + day_ns + 1) == [f"parts/{now_ns}-1"]
 
 
+def test_a_name_may_have_the_encoded_characters_that_would_end_it(tmp_path: Path) -> None:
+    (tmp_path / "a#b?").mkdir()
+
+    open_store(f"{tmp_path.as_uri()}/a%23b%3F").put_new("states/1", b"")
+
+    assert (tmp_path / "a#b?/states/1").exists()
+
+
 def test_a_place_that_cannot_be_used_is_named(tmp_path: Path, bucket: str, monkeypatch: pytest.MonkeyPatch) -> None:
     expected = "expected file:///FOLDER with the whole path, or s3://BUCKET/PREFIX"
     for url, complaint in (
         ("/mnt/backup", expected),
         ("s3:///backup", expected),
         ("s3://pay backup/example", "expected a name of letters"),
+        ("s3://backup/a#b", "found # after 's3://backup/a', which ends the name"),
+        (f"{tmp_path.as_uri()}?secret=x", r"found \? after '[^?]*', which ends the name"),
         ((tmp_path / "unmounted").as_uri(), "volume is mounted"),
     ):
         with pytest.raises(ConfigError, match=complaint):
