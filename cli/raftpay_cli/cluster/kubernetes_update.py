@@ -50,7 +50,8 @@ def update_folder(settings: CliSettings, folder: Path, storage: str | None, *, s
     emit({"folder": str(folder)}, is_json=settings.is_json, table=lambda: [message])
     if separates_secrets:
         say(f"Now, and after each change to a key, a certificate or backup.env: ./{SCRIPT_NAME} secrets")
-    if site.storage == before.storage:
+    # The saved size says nothing about the running volumes: an earlier run may have been interrupted after saving it.
+    if storage is None:
         say("Apply them: kubectl apply -k .")
     else:
         say("An apply alone cannot change the size: follow docs/operate/containers.md#grow-the-volumes")
