@@ -159,7 +159,7 @@ def test_a_revoked_caller_is_disconnected_once_it_knows_the_outcome_of_its_reque
         "a notification": (None, [b"\x93\x02\xa6status\x90"], "notifications are not accepted"),
         "a response": (None, [encode_response(1, None) + REQUEST], "a response to nothing"),
         "too much": (None, [LARGE], "longer than 4096 bytes"),
-        "half a request": (None, [REQUEST[:3]], "was incomplete"),
+        "half a request": (None, [REQUEST[:3]], "is incomplete"),
         "many requests before a login": (NO_CERTIFICATE, [REQUEST * LOG_IN_BYTES_MAX], "log in first"),
         "a long request in pieces before a login": (
             NO_CERTIFICATE,
