@@ -8,7 +8,8 @@ lock and replaces no file, because of these rules:
    commands race, one decides what the step contains and the other follows that record.
 3. The record determines the names and rows of the step's files, and a file appears whole or not at all. So any command
    can finish any step, and no row is ever in two files.
-4. A finished step is recorded in `_done/`. Only then may the next step begin.
+4. A finished step is recorded in `_done/`. Only then may the next step begin. The record counts the files of all steps
+   so far, so that one listing shows whether any is gone.
 5. A command continues an export only if its source has the same rows as the last step. So an export can continue after
    a restore, unless it contains rows that the restore lost.
 6. An export keeps the format options of its first step, so that each table has one schema.
@@ -26,7 +27,7 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType, structs
 
 from raftpay.analytics.export_tables import (
     EXPORTED_TABLES,
@@ -215,6 +216,8 @@ _DONE: Final = "_done"
 # The progress files are named by this number minus their sequence number, so a sorted listing starts with the newest.
 _NUMBER_MAX: Final = 10**12 - 1
 _RECORD: Final = re.compile(r"[0-9]{12}\.json")
+# The path of a step's file in its table. The group is the step's number.
+_STEP_FILE: Final = re.compile(r"day=[^/]+/([0-9]{12})\.parquet")
 # The name of a file without rows, which tells query engines the columns of a table that is still empty.
 _EMPTY: Final = "000000000000-empty.parquet"
 # One segment can open millions of accounts. A step ends after about this many, which bounds the export's memory.
@@ -249,6 +252,9 @@ class ExportStep(Struct, frozen=True, kw_only=True):
     source_ns: int
     # Whether the export includes raftpay's own bookkeeping rows.
     internal: bool = True
+    # The number of files that this step and all earlier ones have written, by table. Only a record in `_done/` has it,
+    # and none from before release 0.13.0.
+    file_counts: dict[str, int] | UnsetType = UNSET
 
 
 @dataclass(slots=True)
@@ -260,8 +266,6 @@ class ExportResult:
     files: int = 0
     # The number of rows that this run has added to each table.
     rows: dict[str, int] = field(default_factory=lambda: dict.fromkeys(EXPORTED_TABLES, 0))
-    # The tables that had no file although an earlier run had exported here. Each finished run leaves one in each.
-    missing_tables: list[str] = field(default_factory=list)
 
 
 def open_target(target: str) -> ObjectStore:
@@ -297,12 +301,13 @@ def export(
     `on_step` is called with the result so far, about once per segment. `internal=False` leaves out raftpay's own
     bookkeeping rows. Later calls for the same store keep the first call's choice.
 
-    Raises Rejected if the store contains anything but this ledger's export. May also raise ConfigError or StorageError.
+    Raises Rejected if the store contains anything but this ledger's export, or has lost files. May also raise
+    ConfigError or StorageError.
     """
     run = _Run(source, store, ExportLayout(FORMAT_VERSION, internal), step_accounts_max)
     step = _newest_step(store)
-    if step is not None and _newest(store, _DONE) is not None:
-        run.exported.missing_tables = _tables_without_files(store)
+    if step is not None and (done := _newest(store, _DONE)) is not None:
+        _check_files(store, done)
     # A source that lags behind the export adds nothing.
     if step is None or run.try_continue_from(step):
         # Rules 2 and 3 need a store in which only one writer can create an object. Raises ConfigError otherwise.
@@ -428,12 +433,15 @@ class _Run:
             rows = range(*step.rows)
             accounts = range(*step.accounts)
             names = source.account_ids, source.currencies
+            file_counts = _files_written_before(store, step)
             for file in day_files(segment, *names, rows=rows, accounts=accounts, layout=self._layout):
+                file_counts[file.table] += 1
                 # After a repeated request, the store cannot tell who created the file. `if_unsure` counts it as ours.
                 if store.put_new(f"{file.table}/day={file.day}/{step.number:012d}.parquet", file.data, if_unsure=True):
                     exported.files += 1
                     exported.rows[file.table] += file.rows
-            store.put_new(_name(_DONE, step.number), msgspec.json.encode(step))
+            record = structs.replace(step, file_counts=file_counts)
+            store.put_new(_name(_DONE, step.number), msgspec.json.encode(record))
         exported.until_ns = step.until_ns
 
     def add_empty_tables(self) -> None:
@@ -442,6 +450,41 @@ class _Run:
             day = day_of((self.exported.until_ns or time.time_ns()) - 1)
             for table, data in zip(tables, empty_files(tables, self._layout), strict=True):
                 self.exported.files += self._store.put_new(f"{table}/day={day}/{_EMPTY}", data, if_unsure=True)
+
+
+def _check_files(store: ObjectStore, done: ExportStep) -> None:
+    """Raise Rejected if the store lacks files that were written up to this finished step."""
+    if done.file_counts is UNSET:
+        gaps = [f"{table} has no file" for table in _tables_without_files(store)]
+    else:
+        listed = _list_file_counts(store, last_step=done.number)
+        gaps = [
+            f"{table} has {listed[table]:,} of its {count:,} files"
+            for table, count in done.file_counts.items()
+            if listed[table] < count
+        ]
+    if gaps:
+        raise Rejected(
+            f"the export in the target has lost rows, so nothing was added: {', '.join(gaps)}. {_ELSEWHERE}, or put "
+            "the files back. Merge or delete files only in a copy of the export"
+        )
+
+
+def _files_written_before(store: ObjectStore, step: ExportStep) -> dict[str, int]:
+    """Return the number of files that the earlier steps have written, by table."""
+    previous = _name(_DONE, step.number - 1)
+    if step.number and store.has(previous) and (counts := _read(store, previous).file_counts) is not UNSET:
+        return counts
+    return _list_file_counts(store, last_step=step.number - 1)
+
+
+def _list_file_counts(store: ObjectStore, *, last_step: int) -> dict[str, int]:
+    """Count the files in each table that are from the steps up to `last_step`. A concurrent run may add later ones."""
+    counts = {}
+    for table in EXPORTED_TABLES:
+        files = (_STEP_FILE.fullmatch(name) for name, _ in store.scan(table))
+        counts[table] = sum(file is not None and int(file[1]) <= last_step for file in files)
+    return counts
 
 
 def _tables_without_files(store: ObjectStore) -> list[str]:

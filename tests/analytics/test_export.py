@@ -331,13 +331,45 @@ def test_each_table_exists_while_empty_and_keeps_one_schema(path, out, monkeypat
 
 
 @pytest.mark.parametrize("name", EXPORTED_TABLES)
-def test_a_table_that_has_lost_its_files_is_named(path, whole, out, name):
-    shutil.copytree(whole, out)
-    assert exported(path, out).missing_tables == []
+def test_an_export_that_has_lost_a_file_stops_until_it_is_back(path, whole, tmp_path, out, name):
+    exported(node(tmp_path / "early", last=LAST - 2), out)
+    oldest = min(out.glob(f"{name}/*/*"))
+    aside = oldest.rename(tmp_path / "aside")
+    before = files(out)
 
-    shutil.rmtree(out / name)
+    for _ in range(2):
+        with pytest.raises(Rejected, match=rf"nothing was added: {name} has \d+ of its \d+ files.* put the files back"):
+            exported(path, out)
+    assert files(out) == before
 
-    assert exported(path, out).missing_tables == [name]
+    aside.rename(oldest)
+    exported(path, out)
+    assert content(out) == content(whole)
+
+
+def test_an_export_whose_records_count_no_files_goes_on_and_is_checked_from_then_on(path, whole, tmp_path, out):
+    exported(node(tmp_path / "early", last=LAST - 2), out)
+    for record in out.glob("_done/*"):
+        shutil.copy(out / "_steps" / record.name, record)
+    shutil.rmtree(shutil.copytree(out, tmp_path / "gapped") / "accounts")
+
+    with pytest.raises(Rejected, match="accounts has no file"):
+        exported(path, tmp_path / "gapped")
+    exported(path, out)
+    assert content(out) == content(whole)
+
+    min(out.glob("transfers/*/*")).unlink()
+    with pytest.raises(Rejected, match="transfers has"):
+        exported(path, out)
+
+
+def test_the_file_of_an_empty_table_has_no_rows_and_is_written_again(path, whole, out):
+    exported(path, out, START + 1)
+    shutil.rmtree(out / "transfers")
+
+    exported(path, out)
+
+    assert content(out) == content(whole)
 
 
 def test_an_empty_or_older_source_adds_nothing(whole, tmp_path, out):

@@ -100,8 +100,8 @@ def test_only_the_promoted_site_answers_and_its_readers_rewind(run_cluster, tmp_
         data = next((tmp_path / site).rglob("n1"))
         return run(["export", "--data", str(data), "--to", str(tmp_path / site / "out"), *words])
 
-    assert (export("standby"), export("copy", "--refuse-copy"), [*(tmp_path / "copy").rglob("*.parquet")]) == (8, 2, [])
-    assert export("copy") == 0
+    assert (export("standby"), export("copy"), [*(tmp_path / "copy").rglob("*.parquet")]) == (8, 2, [])
+    assert export("copy", "--allow-copy") == 0
 
 
 async def test_a_primary_with_a_standby_section_by_mistake_is_live_for_writes_and_reads_alike(make_config, tmp_path):

@@ -179,7 +179,7 @@ def _test_copy(rehearsal: Rehearsal, _: random.Random) -> None:
     lab.run("transfer", FLOAT, SUPPLIER, "1000000.00", "--id", "only-a-test")
     tried = [
         lab.run("relay", *sites.relay_options(lab), codes=(0, 1, 2)),
-        lab.run("export", "--refuse-copy", "--to", rehearsal.system.export_target, codes=(0, 1, 2)),
+        lab.run("export", "--to", rehearsal.system.export_target, codes=(0, 1, 2)),
     ]
     rehearsal.findings.append(copy_refused(tried))
     rehearsal.pay()
