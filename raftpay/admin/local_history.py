@@ -46,6 +46,7 @@ class KnownHistory:
     is_held_back: bool = False
     # Damage that did not stop the reading, such as an unreadable snapshot or a ledger whose debits and credits differ.
     problems: tuple[str, ...] = ()
+    is_balanced: bool = True
 
     @property
     def recent_rows(self) -> int:
@@ -180,4 +181,5 @@ def known_history(
         last_term=replayed.last_term,
         is_held_back=replayed.is_held_back,
         problems=tuple(replayed.problems),
+        is_balanced=replayed.is_balanced,
     )

@@ -6,7 +6,8 @@ DuckDB is denied all other files and the network. It gets only the files of the 
 A query could still overwrite the Parquet files, for instance by a COPY inside a WITH. So each query's syntax tree is
 checked first, and may contain only the kinds of node and the table functions listed here.
 
-sql_views.py defines the views that a query can use, and sql_times.py corrects its time zones.
+sql_views.py defines the views that a query can use, sql_times.py corrects its time zones, and sql_cells.py fetches the
+times of its answer.
 """
 
 # ruff: noqa: S608  (only names of columns and of our own files are put into SQL here, and all of it only reads)
@@ -18,7 +19,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from importlib import import_module
 from itertools import chain
 from pathlib import Path
@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import numpy as np
 
+from raftpay.analytics.sql_cells import fetched_type, with_exact_times
 from raftpay.analytics.sql_times import in_utc
 from raftpay.analytics.sql_views import VIEWS, files_by_format, table_view, tables_read_by, views
 from raftpay.errors import CorruptionError, QueryError
@@ -165,11 +166,6 @@ def _load_segments(connection: "DuckDBPyConnection", manifests: Sequence[Manifes
         for manifest in manifests
     ]
     columns = dict(zip(numbers, np.array(lines, np.int64).reshape(-1, len(numbers)).T.copy(), strict=True))
-    # These are all columns but `time`.
-    for name in numbers[:-1]:
-        # Programs rely on these columns being INTEGER for as long as their values fit.
-        if columns[name].max(initial=0) < 2**31:
-            columns[name] = columns[name].astype(np.int32)
     connection.register(
         "rows_to_load", columns | {"digest": np.array([manifest.digest.hex() for manifest in manifests], object)}
     )
@@ -196,26 +192,27 @@ def _answer(connection: "DuckDBPyConnection", query: str, files: Sequence[str]) 
     """Run the query and return its result. An error that names one of the segment `files` counts as damage."""
     duckdb_error = import_module("duckdb").Error
     relation = connection.sql(query)
-    zoned = [str(kind) == "TIMESTAMP WITH TIME ZONE" for kind in relation.types]
-    if not any(zoned):
+    kinds = relation.types
+    fetched_kinds = [fetched_type(kind) for kind in kinds]
+    changed = [place for place, kind in enumerate(kinds) if str(kind) != fetched_kinds[place]]
+    if not changed:
         cursor = connection.execute(query)
         return SqlResult(
             _unique_names([column[0] for column in cursor.description]), _rows(cursor, duckdb_error, files)
         )
-    # DuckDB 1.4 needs the package pytz to return times with a zone. So fetch them without one, and add UTC in Python.
     # In DuckDB's SQL, #1 stands for the first column, whatever its name.
-    columns = (f"#{place}::TIMESTAMP" if is_zoned else f"#{place}" for place, is_zoned in enumerate(zoned, 1))
+    columns = [f"#{place + 1}" for place in range(len(kinds))]
+    for place in changed:
+        columns[place] += f"::{fetched_kinds[place]}"
     cursor = connection.execute(relation.project(", ".join(columns)).sql_query())
-    rows = (_with_zones(row, zoned) for row in _rows(cursor, duckdb_error, files))
-    return SqlResult(_unique_names(relation.columns), rows)
 
+    def with_times(row: tuple[Value, ...]) -> tuple[Value, ...]:
+        cells = list(row)
+        for place in changed:
+            cells[place] = with_exact_times(cells[place], kinds[place])
+        return tuple(cells)
 
-def _with_zones(row: tuple[Any, ...], zoned: Sequence[bool]) -> tuple[Any, ...]:
-    return tuple(_as_utc(cell) if is_zoned else cell for cell, is_zoned in zip(row, zoned, strict=True))
-
-
-def _as_utc(cell: Value) -> Value:
-    return cell.replace(tzinfo=UTC) if isinstance(cell, datetime) else cell
+    return SqlResult(_unique_names(relation.columns), (with_times(row) for row in _rows(cursor, duckdb_error, files)))
 
 
 def configure_connection(connection: "DuckDBPyConnection", *also_off: str) -> None:

@@ -15,6 +15,7 @@ from raftpay.history.archive import Archive
 from raftpay.history.chain_reader import ChainReader
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.replica.replay import replay
+from raftpay.replica.state_machine import LedgerStateMachine
 from raftpay.storage.directory import DataDirectory, read_identity
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.journal import Journal
@@ -221,3 +222,18 @@ def test_damage_that_the_query_read_past_is_named(tmp_path: Path) -> None:
     assert snapshot.name in damaged.stderr
     assert "the answer may be wrong. `raftpay check --deep`" in damaged.stderr
     assert (damaged.exit_code, damaged.stdout) == (ExitCode.OK, intact.stdout)
+
+
+def test_an_unbalanced_ledger_fails_the_command_but_can_be_examined(tmp_path: Path, monkeypatch) -> None:
+    path, apply = node(tmp_path / "n1", sizes=WindowSizes()), LedgerStateMachine.apply
+
+    def apply_a_wrong_rule(machine, *entry):
+        machine._ledger._tables.accounts.credits_posted[0] += 1
+        return apply(machine, *entry)
+
+    monkeypatch.setattr(LedgerStateMachine, "apply", apply_a_wrong_rule)
+
+    done = CliRunner().invoke(root, ["--json", "sql", "SELECT count(*) AS n FROM transfers", "--data", str(path)])
+
+    assert (done.exit_code, "debits and credits of EUR differ" in done.stderr) == (ExitCode.NODE_FAILED, True)
+    assert json.loads(done.stdout)[0]["n"] > 0

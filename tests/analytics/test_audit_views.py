@@ -9,14 +9,19 @@ from msgspec.structs import replace
 from raftpay.analytics.sql import run_sql
 from raftpay.history.archive import Archive
 from raftpay.history.chain_reader import ChainReader
+from raftpay.history.columns import segment_of
 from raftpay.history.queries import SealedFiles
 from raftpay.ledger import (
     AUDIT_ACCOUNT,
+    Account,
+    AccountFlag,
     AccountQuery,
     AuditEvent,
     Command,
     CreateAccounts,
     Ledger,
+    Operate,
+    OperatorAction,
     Page,
     TransferRecord,
 )
@@ -48,3 +53,19 @@ def test_sealed_audit_rows_give_units_and_periods_and_show_no_metadata(version, 
     assert (rows("FROM units"), rows("FROM period")) == ([("USDC", 6)], [(date(1970, 1, 5), -120)])
     assert rows("SELECT DISTINCT metadata::TEXT FROM transfers") == [("{}",)]
     assert [record.metadata for record in sent.items] == [{}] * 28
+
+
+def test_an_account_has_its_current_overdraft_limit(tmp_path):
+    ledger = Ledger()
+    limited = [
+        Account(id_, "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, overdraft_limit=500) for id_ in "ab"
+    ]
+    changes = [Operate(OperatorAction.SET_OVERDRAFT_LIMIT, "a", limit) for limit in (900, 0)]
+    for request in (CreateAccounts(limited), *changes, Operate(OperatorAction.FREEZE, "b")):
+        ledger.apply(Command(ledger.time + 10, [request]))
+
+    answer = run_sql(
+        tmp_path, [], "SELECT id, overdraft_limit FROM accounts ORDER BY id", [segment_of(ledger.open_segment().rows())]
+    )
+
+    assert list(answer.rows) == [("a", 0), ("b", 500)]

@@ -161,12 +161,6 @@ def test_metadata_callers_transactions_and_reasons_stand_beside_older_rows(tmp_p
     ]
 
 
-def test_the_counts_of_segments_keep_the_type_that_earlier_releases_gave_them(sealed: Sealed) -> None:
-    query = "SELECT DISTINCT typeof(COLUMNS(* EXCLUDE (time, digest))) FROM segments"
-
-    assert sealed.ask(query) == [("INTEGER",) * 5]
-
-
 def test_failed_ids_and_segments_can_be_asked_for(sealed: Sealed) -> None:
     assert [id_ for _, id_, *_ in sealed.ask("SELECT * FROM failed ORDER BY number")] == sealed.plain.failed
     assert sealed.ask("SELECT number, first_row, rows, failed FROM segments") == [
@@ -338,6 +332,12 @@ def test_the_command_prints_a_table_or_json_and_says_how_far_it_reaches(sealed: 
     assert (sooner.exit_code, sooner.stdout) == (0, shown.stdout)
     (line,) = json.loads(as_json.stdout)
     assert (line["rows"], line["total"]) == (90, total)
+
+
+def test_json_has_null_for_a_division_by_zero(sealed: Sealed) -> None:
+    done = raftpay("sql", "SELECT 1 / 0 AS a, [0 / 0, 0.5] AS b", "--data", str(sealed.path), "--json")
+
+    assert json.loads(done.stdout) == [{"a": None, "b": [None, 0.5]}]
 
 
 def test_the_command_ends_with_2_for_a_bad_query_and_names_what_is_no_data_directory(

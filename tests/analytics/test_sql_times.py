@@ -23,6 +23,7 @@ from tests.history.histories import STORE, run
 pytestmark = pytest.mark.medium
 
 NOON = int(datetime(2020, 1, 31, 12, tzinfo=UTC).timestamp()) * 10**9
+LAST = "2020-01-31T12:00:00.000000001"
 IN_SHANGHAI = "2020-01-31T20:00:00+08:00"
 
 
@@ -105,8 +106,32 @@ def test_answers_keep_their_order_by_nanoseconds_and_ignore_the_machines_zone(da
         check=True,
     )
 
-    same = {"time": "2020-01-31T12:00:00", "zoned": "2020-01-31T12:00:00+00:00", "seconds": NOON / 10**9}
-    assert json.loads(done.stdout) == [{"id": "t4", **same}, {"id": "t2", **same}]
+    same = {"zoned": "2020-01-31T12:00:00+00:00", "seconds": NOON / 10**9}
+    assert json.loads(done.stdout) == [
+        {"id": "t4", "time": "2020-01-31T12:00:00.000000001", **same},
+        {"id": "t2", "time": "2020-01-31T12:00:00.000000000", **same},
+    ]
+
+
+def test_a_job_can_continue_after_the_last_time_that_it_got(data: Path) -> None:
+    ((last,),) = rows(data, "SELECT max(time) FROM transfers")
+
+    assert rows(data, f"SELECT id FROM transfers WHERE time > '{last}'") == []
+
+
+@pytest.mark.parametrize(
+    ("column", "expected"),
+    [
+        ("[time, NULL]", [LAST, None]),
+        ("array_value(time)", [LAST]),
+        ("{'TIMESTAMP_NS': time, 'n': [amount]}", {"TIMESTAMP_NS": LAST, "n": [4]}),
+        ("map {time: [time]}", {LAST: [LAST]}),
+        ("(id, time)", ("t4", LAST)),
+        ("'infinity'::TIMESTAMP_NS", "infinity"),
+    ],
+)
+def test_a_time_inside_another_value_keeps_its_nanoseconds(data: Path, column: str, expected: object) -> None:
+    assert rows(data, f"SELECT {column} FROM transfers WHERE id = 't4'") == [(expected,)]
 
 
 @pytest.mark.parametrize("folder", ["env=prod", "amount=9", "old[1]", "a*?"])
