@@ -44,9 +44,8 @@ class KnownHistory:
     last_term: int = 0
     # True if later entries were left out, because they may still be waiting for a synchronous backup.
     is_held_back: bool = False
-    # Damage that did not stop the reading, such as an unreadable snapshot or a ledger whose debits and credits differ.
+    # Damage that did not stop the reading, such as an unreadable snapshot.
     problems: tuple[str, ...] = ()
-    is_balanced: bool = True
 
     @property
     def recent_rows(self) -> int:
@@ -169,6 +168,11 @@ def known_history(
             break
     if replayed.ledger is None:
         raise CorruptionError(f"{path}: {replayed.problems[-1]}. {DAMAGE_ADVICE}")
+    if not replayed.is_balanced:
+        raise CorruptionError(
+            f"{path}: {'; '.join(replayed.problems)}. `raftpay check --deep` shows whether the other nodes have the "
+            "same fault. With --sealed, you can still query the sealed history"
+        )
     # The sealed history is read after the replay, so that segments sealed in the meantime are not counted twice.
     sealed = sealed_history(path)
     recent = list(replayed.unsealed(len(sealed.manifests)))
@@ -181,5 +185,4 @@ def known_history(
         last_term=replayed.last_term,
         is_held_back=replayed.is_held_back,
         problems=tuple(replayed.problems),
-        is_balanced=replayed.is_balanced,
     )

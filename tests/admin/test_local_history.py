@@ -224,7 +224,7 @@ def test_damage_that_the_query_read_past_is_named(tmp_path: Path) -> None:
     assert (damaged.exit_code, damaged.stdout) == (ExitCode.OK, intact.stdout)
 
 
-def test_an_unbalanced_ledger_fails_the_command_but_can_be_examined(tmp_path: Path, monkeypatch) -> None:
+def test_an_unbalanced_ledger_gives_no_answer_except_from_sealed_history(tmp_path: Path, monkeypatch) -> None:
     path, apply = node(tmp_path / "n1", sizes=WindowSizes()), LedgerStateMachine.apply
 
     def apply_a_wrong_rule(machine, *entry):
@@ -233,7 +233,10 @@ def test_an_unbalanced_ledger_fails_the_command_but_can_be_examined(tmp_path: Pa
 
     monkeypatch.setattr(LedgerStateMachine, "apply", apply_a_wrong_rule)
 
-    done = CliRunner().invoke(root, ["--json", "sql", "SELECT count(*) AS n FROM transfers", "--data", str(path)])
+    words = ["sql", "SELECT count(*) FROM transfers", "--data", str(path)]
 
-    assert (done.exit_code, "debits and credits of EUR differ" in done.stderr) == (ExitCode.NODE_FAILED, True)
-    assert json.loads(done.stdout)[0]["n"] > 0
+    done = CliRunner().invoke(root, words)
+
+    assert (done.exit_code, done.stdout) == (ExitCode.NODE_FAILED, "")
+    assert "debits and credits of EUR differ" in done.stderr
+    assert CliRunner().invoke(root, [*words, "--sealed"]).exit_code == ExitCode.OK
