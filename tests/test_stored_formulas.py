@@ -95,6 +95,7 @@ def test_the_content_of_an_iso_message():
 
     assert len(list(message.read(io.BytesIO(data if isinstance(data, bytes) else data.encode())))) == 2
     assert message.content == "a4bffa42a82da8535c71d18b3641d352"
+    assert message.order_record_id(0) == "iso:DE89370400440532013000:5b139437f9247cf3"
 
 
 def test_the_key_of_a_relays_position():

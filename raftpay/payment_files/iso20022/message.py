@@ -139,6 +139,9 @@ class IsoMessage:
         self._digest = ""
         # A running hash of the payments, to recognise a resent message. Dates and a pain.001's UETRs are left out.
         self._content = blake2b(digest_size=16)
+        # The sum of a hash of each payment of a pain.001. Unlike `_content`, it ignores the MsgId and their order.
+        self._payment_hash_sum = 0
+        self._has_end_to_end_id = False
         self._message_tally = _Tally()
         self._block_tally = _Tally()
         self._block_number = 0
@@ -158,6 +161,18 @@ class IsoMessage:
     def content(self) -> str:
         """A hash of the payments read so far, which tells a resent message from another one with the same MsgId."""
         return self._content.hexdigest()
+
+    def order_record_id(self, attempt: int) -> str | None:
+        """Return the id under which a pain.001's payments and date are recorded, whatever its MsgId.
+
+        `attempt` counts the earlier messages with these payments. Other messages get None, because their payments have
+        ids of their own. So does a lone payment without an EndToEndId, as nothing suggests that an equal one is a copy.
+        """
+        if self.layout.kind != ORDER or (self.count == 1 and not self._has_end_to_end_id):
+            return None
+        return (
+            f"{ID_PREFIX}{min(self.debtors)}:{digest(f'payments {self._payment_hash_sum} {self.day} {attempt}')[:16]}"
+        )
 
     @property
     def layout(self) -> MessageLayout:
@@ -236,6 +251,10 @@ class IsoMessage:
         # The fields are joined with NUL, which XML cannot contain, so different payments never give the same string.
         content = f"{transfer.debit_account}\0{transfer.credit_account}\0{amount}\0{currency}\0{transfer.reference}\0"
         self._content.update(f"{transfer.id}\0{content}{identifiers.end_to_end_id}\0".encode())
+        if kind == ORDER:
+            payment_hash = blake2b(f"{content}{identifiers.end_to_end_id}".encode(), digest_size=16)
+            self._payment_hash_sum += int.from_bytes(payment_hash.digest())
+            self._has_end_to_end_id |= identifiers.end_to_end_id != values.NOT_PROVIDED
         # Only in a pain.001 may different payments share an identifier. In other messages it is the transfer's id, so
         # the content is left out, and any repetition counts.
         self._repeats.see(_identity(kind, transfer, identifiers), content if kind == ORDER else "")
@@ -314,6 +333,8 @@ class IsoMessage:
         metadata = _metadata(identifiers)
         if message_id:
             metadata[values.ORIGINAL_MESSAGE_ID] = message_id
+        if not return_id:
+            metadata[values.RETURN_MESSAGE_ID] = self.id
         if reason := fields.get("RtrRsnInf/Rsn/Cd"):
             metadata[values.RETURN_REASON] = reason[:4]
         reference = fields.get("RtrRsnInf/AddtlInf", "")[:REFERENCE_LENGTH_MAX]

@@ -8,12 +8,15 @@ DIGEST is a hash of the MsgId, and CONTENT a hash of the payments. The arrow poi
 
     iso:ACCOUNT:DIGEST        -> CONTENT KIND MSGID    written before the first payment; other content is refused (DU01)
     iso:ACCOUNT:DIGEST:done                            every payment's status is final; has the execution date
+    iso:ACCOUNT:PAYMENTS      -> RECORD_ID MSGID       written with the first; PAYMENTS hashes a pain.001's payments and
+                                                       date, so that a second export with a new MsgId is refused (DU01)
 
 The status RJCT (rejected) tells the sender to pay in a new message, so a rejected payment must never succeed later.
 Therefore it is never retried under another id. And the id of an expired payment is made unusable, in case an earlier
 request with that payment is still in flight. Until `send`, a transfer's `timestamp` holds its expiry time, or 0.
 """
 
+import itertools
 import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple
@@ -23,6 +26,7 @@ from msgspec.structs import replace
 from raftpay.client import AsyncClient, new_id
 from raftpay.errors import OutcomeUnknown, Rejected
 from raftpay.ledger import Account, CreateTransferResult, Transfer, TransferFlag, TransferQuery, TransferRecord
+from raftpay.ledger.types import BATCH_EVENTS_MAX
 from raftpay.payment_files.iso20022 import values
 from raftpay.payment_files.iso20022.message import ID_PREFIX, TX_PREFIX, IsoMessage, message_digest
 from raftpay.payment_files.iso20022.xml_parser import ORDER, MessageError
@@ -86,8 +90,21 @@ async def _write_records(client: AsyncClient, message: IsoMessage, deadline_s: f
     # Add metadata, which the payments need too, so that a cluster without it refuses before recording the MsgId.
     last = replace(register_record(ids[-1], reference), metadata={"message_id": message.id})
     chain = [*(register_record(record_id, reference, flags=TransferFlag.LINKED) for record_id in ids[:-1]), last]
-    outcomes = await client.create_transfers(chain, deadline_s=deadline_s)
-    done, *records = await client.lookup_transfers([ids[0] + _DONE, *ids], read="linearizable", deadline_s=deadline_s)
+    for attempt in itertools.count():
+        order_id = message.order_record_id(attempt)
+        order_records = (
+            [register_record(order_id, f"{ids[0]} {message.id}", flags=TransferFlag.LINKED)] if order_id else []
+        )
+        outcomes = await client.create_transfers([*order_records, *chain], deadline_s=deadline_s)
+        done, *records = await client.lookup_transfers(
+            [ids[0] + _DONE, *ids], read="linearizable", deadline_s=deadline_s
+        )
+        if any(records) or order_id is None:
+            break
+        (earlier,) = await client.lookup_transfers([order_id], read="linearizable", deadline_s=deadline_s)
+        if earlier is None:
+            break
+        await _check_all_rejected(client, earlier, message.count, deadline_s)
     # The record describes this very message, whether it was written just now or earlier.
     if records[0] is not None and records[0].reference == reference:
         if done is not None:
@@ -108,6 +125,27 @@ async def _write_records(client: AsyncClient, message: IsoMessage, deadline_s: f
         f"the ledger cannot record this MsgId: {FILES} and {RUNS} must be open accounts in {CURRENCY}. When an "
         "operator has seen to that, send the payments that are still owed under a new MsgId",
     )
+
+
+async def _check_all_rejected(
+    client: AsyncClient, order: TransferRecord, payment_count: int, deadline_s: float | None
+) -> None:
+    """Raise MessageError unless the earlier message, whose payments `order` records, has rejected them all."""
+    record_id, _, message_id = order.reference.partition(" ")
+    (done,) = await client.lookup_transfers([record_id + _DONE], read="linearizable", deadline_s=deadline_s)
+    may_have_paid = done is None
+    numbers = iter(range(1, payment_count + 1))
+    while not may_have_paid and (
+        ids := [f"{record_id}:{number}" for number in itertools.islice(numbers, BATCH_EVENTS_MAX)]
+    ):
+        may_have_paid = any(await client.lookup_transfers(ids, read="linearizable", deadline_s=deadline_s))
+    if may_have_paid:
+        raise MessageError(
+            "DU01",
+            f"the same payments for the same date came at {moment(order.timestamp)} with the MsgId {message_id}, and "
+            "may have been made. Send them with that MsgId to learn which, and to make those that are pending. Only if "
+            "these are further payments, give them new EndToEndIds",
+        )
 
 
 def _check_day(message: IsoMessage, done: TransferRecord) -> None:
@@ -157,9 +195,12 @@ async def send(client: AsyncClient, payments: Sequence[Transfer], *, deadline_s:
         return outcomes.numbers
     results = bytearray(outcomes.numbers)
     for index, outcome in outcomes.refused():
-        if outcome.result is _R.EXISTS_WITH_DIFFERENT_METADATA and not payments[index].id.startswith(TX_PREFIX):
+        payment = payments[index]
+        is_id_ambiguous = payment.id.startswith(TX_PREFIX) or values.RETURN_MESSAGE_ID in (payment.metadata or {})
+        if outcome.result is _R.EXISTS_WITH_DIFFERENT_METADATA and not is_id_ambiguous:
             # Count this as paid: exporting a pain.001 again can change the UETRs in the metadata. That does not apply
-            # to ids derived from a TxId, because banks reuse TxIds for different payments.
+            # to ids derived from a TxId, because banks reuse TxIds for different payments, nor to a return without
+            # an RtrId.
             results[index] = _R.EXISTS
         elif outcome.result is _R.ID_ALREADY_FAILED and outcome.reason is not None:
             results[index] = outcome.reason
@@ -199,7 +240,10 @@ async def _with_originals(client: AsyncClient, returns: Sequence[Transfer], dead
     )
     resolved = []
     for payment_return, earlier, original_by_id in zip(returns, earlier_returns, originals_by_id, strict=True):
-        if earlier is not None:
+        if earlier is not None and await _may_be_further_return(client, payment_return, earlier, deadline_s):
+            # Its metadata has another MsgId, so the ledger refuses it as a duplicate, instead of calling it paid.
+            resolved.append(replace(payment_return, target_id=earlier.target_id))
+        elif earlier is not None:
             # This return was made before, so it keeps the target that it had then. Its stored metadata may have ids
             # that were copied from the original. The ledger compares a retry's metadata only if it has any.
             resolved.append(replace(payment_return, target_id=earlier.target_id, metadata=None))
@@ -211,6 +255,17 @@ async def _with_originals(client: AsyncClient, returns: Sequence[Transfer], dead
         else:
             resolved.append(payment_return)
     return resolved
+
+
+async def _may_be_further_return(
+    client: AsyncClient, payment_return: Transfer, earlier: TransferRecord, deadline_s: float | None
+) -> bool:
+    """Return whether this return has no RtrId, and another message has made `earlier` for part of the payment."""
+    message_id = (payment_return.metadata or {}).get(values.RETURN_MESSAGE_ID)
+    if earlier.metadata.get(values.RETURN_MESSAGE_ID, message_id) == message_id:
+        return False
+    (original,) = await client.lookup_transfers([earlier.target_id], read="linearizable", deadline_s=deadline_s)
+    return original is None or earlier.amount < original.amount
 
 
 async def _search_original(

@@ -29,6 +29,8 @@ UETR: Final = "uetr"
 RETURN_REASON: Final = "return_reason"
 REFERENCE_CONTINUED: Final = "reference_continued"
 ORIGINAL_MESSAGE_ID: Final = "original_message_id"
+# Only a return without an RtrId has this key, with the MsgId of its pacs.004.
+RETURN_MESSAGE_ID: Final = "return_message_id"
 
 # A UETR, which identifies a payment across banks, must be a UUID of version 4 in lower case.
 UUID4: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}")

@@ -129,6 +129,64 @@ def test_the_same_message_for_a_later_date_is_not_called_paid(office):
     assert office.received() == 1000
 
 
+def test_an_order_that_is_exported_again_with_a_new_message_id_is_not_paid_again(office):
+    payments = office.payment("E1"), office.payment("E2", debtor=office.poor)
+    office.post(pain001(*payments))
+
+    assert office.pay(pain001(*payments, message_id="M2")) == 2
+    assert "with the MsgId M1" in office.said
+    assert office.post(pain001(*reversed(payments), message_id="M3"))[0].reason == "DU01"
+    assert office.received() == 1000
+
+    assert statuses(office.post(pain001(*payments))[0].xml) == ["PART", "ACSC", "RJCT AM04"]
+    further = pain001(office.payment("E3"), office.payment("E4", debtor=office.poor), message_id="M2")
+    assert (office.post(further)[0].created, office.received()) == (1, 2000)
+
+
+def test_of_two_exports_at_once_one_is_paid(office):
+    answers = office.post(*(pain001(office.payment("E1"), message_id=each) for each in ("M1", "M2")))
+
+    assert (sorted(answer.status for answer in answers), office.received()) == (["ACSC", "RJCT"], 1000)
+
+
+def test_an_order_that_was_rejected_entirely_may_be_exported_again_until_it_is_paid(office):
+    def answer(message_id):
+        return statuses(office.post(pain001(office.payment("E1", debtor=office.poor), message_id=message_id))[0].xml)
+
+    assert [answer("M1"), answer("M2")] == [["RJCT", "RJCT AM04"]] * 2
+    office.create(Transfer(f"fund-{office.poor}", office.firm, office.poor, 5000))
+
+    assert [answer("M3"), answer("M4"), answer("M3")] == [["ACSC", "ACSC"], ["RJCT DU01"], ["ACSC", "ACSC"]]
+    assert office.received() == 1000
+
+
+def test_equal_orders_are_all_paid_for_other_dates_or_as_lone_payments_without_ids(office):
+    payments = [office.payment("rent", date=f"2026-0{month}-05") for month in (1, 2)] + [
+        office.payment("NOTPROVIDED")
+    ] * 2
+
+    for number, payment in enumerate(payments):
+        office.post(pain001(payment, message_id=f"M{number}"))
+
+    assert office.received() == 4000
+
+
+def test_a_second_partial_return_without_an_id_is_not_called_paid(office):
+    office.post(pacs008(office.payment("E1", uetr=UETRS[50]), office.payment("E2", uetr=UETRS[51])))
+    part, whole = office.payment("", uetr=UETRS[50], amount="3"), office.payment("", uetr=UETRS[51])
+
+    answers = [
+        statuses(office.post(pacs004(part, whole, message_id=each, return_id=""))[0].xml) for each in ("R1", "R2", "R1")
+    ]
+
+    assert answers == [["ACSC"] * 3, ["PART", "RJCT DUPL", "ACSC"], ["ACSC"] * 3]
+    assert office.received() == 700
+    assert (office.post(pacs004(part, message_id="R3", return_id="second"))[0].status, office.received()) == (
+        "ACSC",
+        400,
+    )
+
+
 def test_an_interbank_transfer_is_known_by_its_own_id_under_any_message_id(office):
     payments = office.payment("E1", uetr=UETRS[10]), office.payment("E2", transaction_id="T10")
 
