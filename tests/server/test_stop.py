@@ -15,10 +15,13 @@ import pytest
 
 from raftpay.admin.bootstrap import bootstrap_cluster
 from raftpay.admin.probe import probe
+from raftpay.backup.repository import BackupRepository
+from raftpay.backup.stores.store import FolderStore
 from raftpay.config import ClusterConfig, load
 from raftpay.errors import ConfigError, FormatVersionError, RaftError, StorageError
 from raftpay.ledger import CreateTransferResult, Transfer
-from tests.server.cluster import Cluster, cluster_text
+from tests.backup.states import saved_states
+from tests.server.cluster import STEADY, Cluster, backup_to, cluster_text
 from tests.waiting import until
 
 pytestmark = pytest.mark.usefixtures("processes")
@@ -283,3 +286,43 @@ def test_a_port_in_use_ends_a_node_with_one_message(cluster_file: Path) -> None:
     assert (
         ended.stderr.strip().splitlines()[-1].startswith(f"ConfigError: cannot listen for clients on {host}:{port}: ")
     )
+
+
+async def stop_all(cluster: Cluster) -> None:
+    await asyncio.gather(*(node.stop() for node in cluster.nodes.values()))
+    cluster.nodes.clear()
+
+
+async def test_nodes_that_stop_together_leave_no_payment_out_of_the_backup(
+    run_cluster: RunCluster, tmp_path: Path
+) -> None:
+    (target := tmp_path / "target").mkdir()
+    backups = BackupRepository(FolderStore(target))
+    async with run_cluster(f'{STEADY}[backup]\ntarget = "{target.as_uri()}"\ninterval_s = 2\n') as cluster:
+        leader = await cluster.leader()
+        client = await cluster.client(leader)
+        await client.create_accounts("alice", "bob")
+        await until(lambda: saved_states(backups))
+        # The next upload is two seconds away.
+        await client.call("wait_for_backup")
+        await client.result(client.send_transfers(Transfer("last", "alice", "bob", 1)))
+        acknowledged = leader.raft.applied_index
+
+        await stop_all(cluster)
+
+    assert backups.history("test").end >= acknowledged
+
+
+async def test_a_target_that_is_gone_delays_a_stop_only_for_its_timeout(
+    run_cluster: RunCluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (target := tmp_path / "target").mkdir()
+    async with run_cluster(f"{STEADY}{backup_to(target)}[limits]\nstop_timeout_s = 0.2\n") as cluster:
+        client = await cluster.client(await cluster.leader())
+        await client.create_accounts("alice", "bob")
+        target.rename(tmp_path / "away")
+        await client.result(client.send_transfers(Transfer("last", "alice", "bob", 1)))
+
+        await stop_all(cluster)
+
+    assert "the backup may lack the last entries" in caplog.text

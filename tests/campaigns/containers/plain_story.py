@@ -79,7 +79,6 @@ def move_into_a_generated_site(shop, aws):
     """No payment is lost, so the shop repeats none."""
     stop_gateways, stop_the_rest = row("Restore")
     in_plain(f"{stop_gateways}; kubectl wait --for=delete --timeout=10m pod -l app=raftpay-gateway")
-    administer("transfer a b 0 --id last --wait-for-backup")
     in_plain(stop_the_rest)
     (FOLDER / "aws.env").write_text(env_file(aws.new_keys()))
     zones = "--zone paris-a=n1 --zone paris-b=n2 --zone madrid-a=n3"
