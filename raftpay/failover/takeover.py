@@ -8,6 +8,8 @@ that its nodes are down, or the operator must name its bootstrap id.
 itself in the backup target as the successor of its *predecessor*. That is usually the cluster whose backup was
 restored, but may be a later one. If A was replaced by B, and C is then restored from A's backup, C must close B. The
 *chain* lists their bootstrap ids in order: A, B, C.
+
+A new, empty ledger takes over from nobody, so `raftpay found` is refused if the target has a ledger of its cluster.
 """
 
 import asyncio
@@ -15,17 +17,19 @@ from collections.abc import Collection
 from functools import partial
 from typing import Final
 
-from raftpay.backup.repository import BackupRepository
+from raftpay.backup.repository import BackupHistory, BackupRepository, open_backups
 from raftpay.backup.stores.threads import parallel_map
 from raftpay.backup.takeover_records import CLOCK_RATE_MAX, Promises, SuccessorRecord, successor_chain
 from raftpay.backup.target import BackupTarget
 from raftpay.backup.worker import StoreWorker
-from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected, StorageError
+from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected, StorageError, detached
 from raftpay.protocol import Predecessor
 from raftpay.storage.marker_files import has_synchronous_origin, read_origin_nodes
 
 # A takeover waits until the old cluster has backed up nothing for this long. An idle cluster logs every ten seconds.
 _SILENCE_S: Final = 30.0
+# `check_no_ledger` waits this long for the target. `raftpay found` waits two seconds for a reply, and then asks again.
+_SEARCH_WAIT_S: Final = 1.0
 _TEST_ADVICE: Final = "If this is a test, stop these nodes and use `raftpay restore --copy`"
 
 
@@ -56,9 +60,45 @@ class Takeover:
         # predecessor's payments. Otherwise it is 0.
         self.bypassed_id = 0
         self._worker = StoreWorker(target.replica, target.environment.threads)
+        # The search for earlier ledgers, from its start until `check_no_ledger` has used its result.
+        self._search: asyncio.Task[list[BackupHistory] | StorageError] | None = None
 
     async def stop(self) -> None:
+        if self._search is not None:
+            self._search.cancel()
         await self._worker.stop()
+
+    async def check_no_ledger(self) -> None:
+        """Raise Rejected if the target has a ledger of this cluster, or NotCommitted while that is unknown."""
+        url = self._target.config.target
+        unknown = f"only the backup target {url} shows whether this cluster has had a ledger before"
+        search = self._search = self._search or asyncio.create_task(self._find_ledgers())
+        finished, _ = await asyncio.wait([search], timeout=_SEARCH_WAIT_S)
+        if not finished:
+            raise NotCommitted(f"{unknown}, and it has not answered yet")
+        self._search = None
+        ledgers = search.result()
+        if isinstance(ledgers, StorageError):
+            raise NotCommitted(f"{unknown}: {ledgers}. Give the nodes access to it, and run this again")
+        if ledgers:
+            raise Rejected(
+                f"the backup target {url} has a ledger of the cluster {self._target.cluster_id} (bootstrap id "
+                f"{ledgers[-1].bootstrap_id:x}), and an empty one would pay its orders again. Nothing was changed. "
+                "Start the nodes with their old data, or run `raftpay restore` if that is lost. If that ledger was a "
+                "trial, write a new target under [backup] in every cluster file, and restart the nodes"
+            )
+
+    async def _find_ledgers(self) -> list[BackupHistory] | StorageError:
+        target = self._target
+
+        def read() -> list[BackupHistory]:
+            backups = open_backups(target.config.target, target.config.key, target.environment)
+            return backups.histories(target.cluster_id, is_whole=False)
+
+        try:
+            return await self._worker.run(read)
+        except StorageError as error:
+            return detached(error)
 
     async def predecessor(self) -> Predecessor:
         """Describe the cluster that `claim_ledger` would close. Raises NotCommitted if the target is unreachable."""

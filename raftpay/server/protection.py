@@ -134,6 +134,9 @@ class TakeoverPort(Protocol):
     # already taken over from the origin. Otherwise 0.
     bypassed_id: int
 
+    async def check_no_ledger(self) -> None:
+        """Raise Rejected if the backup target has a ledger of this cluster, or NotCommitted while that is unknown."""
+
     async def predecessor(self) -> Predecessor:
         """Describe the old cluster that opening this restored ledger would close. Raises NotCommitted."""
 

@@ -10,7 +10,6 @@ from raftpay.backup.repository import open_backups
 from raftpay.local.cluster import LocalCluster
 from raftpay_cli.exits import ExitCode
 from tests.cli.command_tree import raftpay
-from tests.waiting import wait_until
 
 
 def run(cluster, line):
@@ -84,7 +83,7 @@ def test_a_file_that_is_run_again_without_its_report_gets_the_same_report(cluste
 
 
 @pytest.mark.long
-def test_after_a_mistaken_found_every_command_names_the_real_ledger(tmp_path):
+def test_found_starts_no_empty_ledger_over_a_backup_and_restore_brings_the_real_one_back(tmp_path):
     (tmp_path / "backup").mkdir()
     url = f"file://{tmp_path}/backup"
     backups = open_backups(url, None)
@@ -100,7 +99,6 @@ def test_after_a_mistaken_found_every_command_names_the_real_ledger(tmp_path):
             client.create_transfers([Transfer("t", "a", "b", 900)])
         assert run(cluster, f"backup now --to {url}").exit_code == ExitCode.OK
         (real,) = backups.histories()
-        choice = f"--founding {real.bootstrap_id:x}"
         assert (
             "is running on"
             in run(cluster, f"backup expire --from {url} --keep 1d --remove-ledger {real.bootstrap_id:x}").stderr
@@ -110,13 +108,7 @@ def test_after_a_mistaken_found_every_command_names_the_real_ledger(tmp_path):
             cluster.start_node(name)
 
         founded = run(cluster, "found")
-        wait_until(lambda: len(backups.histories()) == 2)
         lose_all_disks()
-        exported = run(cluster, f"export --from {url} --to {tmp_path}/export")
-        tried = run(cluster, f"restore --from {url} --dry-run")
 
-        for result in (founded, exported, tried):
-            assert result.stderr.count("another ledger") == 1
-            assert choice in result.stderr
-        assert founded.exit_code == ExitCode.OK
-        assert json.loads(run(cluster, f"restore --from {url} {choice} --json").stdout)["transfers"] == 1
+        assert (founded.exit_code, f"{real.bootstrap_id:x}" in founded.stderr) == (ExitCode.REFUSED, True)
+        assert json.loads(run(cluster, f"restore --from {url} --json").stdout)["transfers"] == 1
