@@ -18,7 +18,7 @@ from raftpay.backup.retention import expire, remove
 from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.config import render_local
-from raftpay.protocol.recovery import ShippingInfo
+from raftpay.protocol.recovery import EpochInfo, LossInfo, ShippingInfo
 from raftpay_cli.recovery import backup as commands
 from tests.backup.ledgers import BOOTSTRAP_ID, SIZES, CountingStore, back_up, batch, obsolete
 from tests.cli.cluster.statuses import status
@@ -30,6 +30,7 @@ pytestmark = [pytest.mark.usefixtures("without_fsync", "without_threads"), pytes
 
 CHECKS = ["status", "list", "verify", "verify --all"]
 LAST = 35
+DAY_NS = 86_400 * 10**9
 
 
 @pytest.fixture(scope="module")
@@ -146,13 +147,30 @@ def test_an_encrypted_backup_passes_without_its_identity_and_says_what_was_left_
 
 
 @pytest.mark.parametrize("words", CHECKS)
-def test_a_ledger_that_another_cluster_has_taken_over_passes_with_a_warning(target, words):
+def test_a_ledger_that_another_cluster_has_taken_over_passes_no_check(target, words):
     SuccessorRecord(FolderStore(target), CLUSTER, BOOTSTRAP_ID).claim(9)
 
     done = run(target, words, "--json")
 
-    assert (done.exit_code, json.loads(done.stdout)[0]["is_replaced"]) == (0, True)
-    assert "taken over" in done.stderr
+    assert (done.exit_code, json.loads(done.stdout)[0]["is_replaced"]) == (0 if words == "list" else 1, True)
+    assert "taken over" in run(target, words).output
+
+
+def add_successor(target, bootstrap_id, *, days_later=0):
+    """Back up the same ledger under another bootstrap id."""
+    backups = BackupRepository(FolderStore(target))
+    state = backups.history(CLUSTER, BOOTSTRAP_ID).states[0]
+    taken_ns = time.time_ns() + days_later * DAY_NS
+    backups.add(replace(state, founding_id=bootstrap_id, index=0, snapshot=None, taken_ns=taken_ns))
+
+
+def test_a_target_passes_again_once_the_ledger_has_come_back_to_it(target):
+    SuccessorRecord(FolderStore(target), CLUSTER, BOOTSTRAP_ID).claim(9)
+    add_successor(target, 10)
+
+    done = run(target, "status")
+
+    assert done.exit_code == 0, done.output
 
 
 @pytest.mark.parametrize("words", ["status", "verify"])
@@ -201,13 +219,48 @@ def test_the_cluster_s_lag_is_not_shown_for_a_stale_copy(target, monkeypatch, ap
 
 
 @pytest.mark.parametrize("words", ["status", "verify"])
-def test_a_target_without_the_running_ledger_passes_with_a_warning(target, monkeypatch, words):
+def test_a_target_without_the_running_ledger_passes_no_check(target, monkeypatch, words):
     running(monkeypatch)
-    assert "running ledger" not in run(target, words).stderr
+    assert run(target, words).exit_code == 0
+    running(monkeypatch, founding_id=9, epoch=EpochInfo(is_copy=True))
+    assert run(target, words).exit_code == 0
 
     running(monkeypatch, founding_id=9)
 
-    assert "no backup here is of the running ledger" in run(target, words).stderr
+    done = run(target, words)
+    assert (done.exit_code, "No backup here is of the running ledger" in done.stderr) == (1, True)
+
+
+def successor(state=None, **fields):
+    losses = [] if state is None else [LossInfo(BOOTSTRAP_ID, LAST, 0, 0, state)]
+    return [status("n1", founding_id=9, ancestors=(BOOTSTRAP_ID,), losses=losses, **fields)]
+
+
+@table(
+    "nodes, is_kept",
+    {
+        "no node answers": case([], is_kept=True),
+        "the loss is open": case(successor("open"), is_kept=True),
+        "only the replaced cluster answers": case([status("n1", founding_id=BOOTSTRAP_ID)], is_kept=True),
+        "only a test copy answers": case(successor(epoch=EpochInfo(is_copy=True)), is_kept=True),
+        "the loss is reconciled": case(successor("reconciled"), is_kept=False),
+        "nothing was lost": case(successor(), is_kept=False),
+        "the operator names it": case([], is_kept=False, more=f"--remove-ledger {BOOTSTRAP_ID:x}"),
+    },
+    more="",
+)
+def test_a_replaced_ledger_expires_only_if_a_node_knows_of_no_open_loss(target, monkeypatch, nodes, is_kept, more):
+    Path("cluster.toml").write_text(render_local(cluster_id=CLUSTER, ports=[(1, 2)]))
+    SuccessorRecord(FolderStore(target), CLUSTER, BOOTSTRAP_ID).claim(9)
+    add_successor(target, 9, days_later=9)
+    monkeypatch.setattr(commands, "_statuses", lambda _: nodes)
+    monkeypatch.setattr(commands, "time", SimpleNamespace(time_ns=lambda: time.time_ns() + 9 * DAY_NS))
+
+    done = run(target, f"expire --keep 7d {more}")
+
+    assert done.exit_code == 0, done.output
+    left = [history.bootstrap_id for history in BackupRepository(FolderStore(target)).histories()]
+    assert (BOOTSTRAP_ID in left) == is_kept
 
 
 @table("cluster_id, has_backup", {"its own": case(CLUSTER, has_backup=True), "another": case("x", has_backup=False)})
