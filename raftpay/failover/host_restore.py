@@ -8,8 +8,8 @@ number that identifies one data directory. Peers count a node's vote only if the
    has a directory id, and only it votes. The others draw their own ids, and the leader makes them voters as it does
    with any new node. So a host that is wiped and restored again is a new node, and never votes twice in a term.
 2. The first node's directory id is a hash of a random number and of what is restored. So the bootstrap id differs if a
-   host restores another entry, or with other options or members, and such nodes refuse each other. The ticket ends
-   with the bootstrap id, so that the command notices this before it writes anything.
+   host restores another entry, or with other options, members or revocations, and such nodes refuse each other. The
+   ticket ends with the bootstrap id, so that the command notices this before it writes anything.
 3. Nobody can restore the first node with a ticket, because it would get the same directory id again.
 
 The ledger cannot be opened before a majority of the nodes vote (server/operations/recovery_operations.py).
@@ -18,6 +18,7 @@ The ledger cannot be opened before a majority of the nodes vote (server/operatio
 import hashlib
 import re
 import secrets
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Self
 
@@ -91,33 +92,47 @@ class RestoreTicket:
         return f"{self.origin_id:x}-{self.index}-{self.place}-{self.nonce:x}-{self.new_id:x}"
 
 
+def check_may_begin(config: ClusterConfig, name: str) -> None:
+    """Raise ConfigError unless this node can be the first one that is restored."""
+    if config.node(name).spare:
+        raise ConfigError(f"{name} is a spare: restore a voter first, and then {name} with --join")
+
+
 class HostRestore:
     """Describes the restore of the one node `name`. `first_ticket` is from the first host, or None on that host.
 
-    `is_copy` makes a test copy. `point` is the command-line option that chose an earlier point in time, or "". The
-    constructor raises ConfigError if this host must not restore.
+    `is_copy` makes a test copy. `point` is the command-line option that chose an earlier point in time, or "".
+    `revoked` has the sorted names that stay revoked. The constructor raises ConfigError if this host must not restore.
     """
 
     def __init__(
-        self, config: ClusterConfig, name: str, first_ticket: RestoreTicket | None, *, is_copy: bool, point: str
+        self,
+        config: ClusterConfig,
+        name: str,
+        first_ticket: RestoreTicket | None,
+        *,
+        is_copy: bool,
+        point: str,
+        revoked: Sequence[str] = (),
     ) -> None:
         self.node = config.node(name)
         self.first_ticket = first_ticket
         self._config = config
         is_standby = config.standby is not None and not is_copy
         # The options on which all hosts must agree. They are hashed into the first node's directory id.
-        self._options = f"{config.cluster_id} {is_copy} {is_standby} {point}"
+        self._options = " ".join([f"{config.cluster_id} {is_copy} {is_standby} {point}", *revoked])
         own_place = sorted(config.nodes).index(name)
         self._place = own_place if first_ticket is None else first_ticket.place
         self._nonce = secrets.randbits(_NONCE_BITS) if first_ticket is None else first_ticket.nonce
-        if first_ticket is None and self.node.spare:
-            raise ConfigError(f"{name} is a spare: restore a voter first, and then {name} with --join")
+        if first_ticket is None:
+            check_may_begin(config, name)
         # Compute the ticket again from this host's settings. Any difference in them changes its bootstrap id.
         if first_ticket is not None and self.ticket(first_ticket.origin_id, first_ticket.index) != first_ticket:
             raise ConfigError(
                 "this host would not restore the same cluster as the first one. Nothing was written. Check the ticket, "
                 "and give all hosts the same release, the same nodes and [standby] in the cluster file, and the same "
-                "options --copy, --to-index, --to-time and --before"
+                "options --copy, --to-index, --to-time and --before. If access was revoked since the first host began, "
+                "begin again there"
             )
         if first_ticket is not None and first_ticket.place == own_place:
             raise ConfigError(
