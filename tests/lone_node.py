@@ -131,7 +131,7 @@ class ScriptedRaft:
     term = 3
     bootstrap_id = OWN
     command_version = COMMAND_VERSION
-    upgrade_holders = followers_blocking_commit = configurations = ()
+    followers_blocking_commit = configurations = ()
     last_index = commit_index = applied_index = 0
 
     def __init__(self, node):

@@ -356,7 +356,7 @@ class AccountQuery(Struct, frozen=True, forbid_unknown_fields=True):
     cursor: str = ""
 
 
-# Default values are not encoded, because older nodes refuse a field that they do not know.
+# Default values are not encoded, which keeps a query short, and lets a later release add a field.
 class TransferQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """Asks for the transfers that match every given field. A field that is None matches everything.
 

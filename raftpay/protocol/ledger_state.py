@@ -43,18 +43,5 @@ _BY_NAME: Final = {state.value: state for state in LedgerState}
 
 
 def state_of(node: NodeStatus | Welcome) -> LedgerState:
-    """Return the state that a node reports. For an older release, which reports none, derive it from the epoch."""
-    if node.standing in _BY_NAME:
-        return _BY_NAME[node.standing]
-    # A state that only a later release knows is derived from the epoch too.
-    epoch = node.epoch if isinstance(node, NodeStatus) else node  # A Welcome has the fields of the epoch itself.
-    if epoch.is_ended:
-        return LedgerState.CLOSED
-    if isinstance(node, Welcome):
-        # An older release's Welcome has too few fields to tell a standby from a ledger that is not yet opened.
-        return LedgerState.LIVE if epoch.is_open else LedgerState.STANDBY
-    if node.following is not None:
-        return LedgerState.STANDBY
-    if node.leader is None:
-        return LedgerState.LEADERLESS
-    return LedgerState.LIVE if epoch.is_open else LedgerState.UNOPENED
+    """Return the state that a node reports. One that only a later release knows is taken for possibly stale."""
+    return _BY_NAME.get(node.standing, LedgerState.UNCONFIRMED)

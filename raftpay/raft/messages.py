@@ -64,7 +64,7 @@ class LogOutline(Struct, frozen=True, array_like=True):
     committed_index: Count
     last_index: Count
     starts: Annotated[tuple[TermStart, ...], Meta(min_length=1)]
-    # The time of the last committed command. It is 0 if unknown, in heartbeats, and from releases up to 0.7.0.
+    # The time of the last committed command. It is 0 if unknown, and in heartbeats.
     committed_ns: Count = 0
 
 
@@ -92,19 +92,19 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
     # The highest term and index that the sender has seen on the receiver's disk. If that disk now holds less, it was
     # restored from an old copy.
     watermark: Watermark = NO_WATERMARK
-    # False in the releases before 0.3.0, which are refused.
+    # Always True. 0.12.0 refuses a peer that lacks it.
     knows_pings: bool = False
-    # The newest command version that the sender's release supports, or 0 if the release is too old to send this. It is
-    # above `command_version` while an operator holds back the upgrade.
+    # Always equal to `command_version`. 0.12.0 reads it to find out whether an upgrade is held.
     known_version: Count = 0
-    # None from releases up to 0.6.0, and from a node that is repairing its log.
+    # None from a node that is repairing its log.
     outline: LogOutline | None = None
-    # Both are False in releases up to 0.6.0, which cannot decode a `Confirm` or a `LeadRequest`.
+    # Both are always True. Without them, 0.12.0 would send this node no `Confirm` and no `LeadRequest`.
     knows_confirm: bool = False
     knows_lead_requests: bool = False
-    # The members whose logs have forked from the sender's, each with an index from which the logs differ. Releases up
-    # to 0.9.0 leave this empty.
+    # The members whose logs have forked from the sender's, each with an index from which the logs differ.
     forked_members: dict[str, Count] = {}
+    # The sender's release, such as "0.13.0", by which a later release can refuse it. 0.12.0 leaves this empty.
+    release: str = ""
 
 
 class HelloReply(Struct, frozen=True, array_like=True, tag=2):
@@ -206,7 +206,7 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=18):
     # The last committed entry that is fsynced on the leader's own disk. The follower notes it in its `Watermark` of the
     # leader, so that a later rollback of that disk can be noticed.
     synced_commit_index: Count = 0
-    # Unused. Releases 0.4.0 and 0.5.0 have this field, so no other can take its place.
+    # Unused. It keeps the position of the next field, which peers of 0.12.0 rely on.
     is_busy: bool = False
     # The outline of the leader's log. It is sent only until the follower's log is known to match.
     outline: LogOutline | None = None
@@ -292,17 +292,17 @@ class HealthStats(Struct, frozen=True, array_like=True):
     is_refusing: bool = False
     # True if the node has checked the backup target for a takeover, as a leader must. None if there is no backup.
     has_seen_target: bool | None = False
-    # None from 0.5.0, which does not probe the target.
+    # None only in the blank report that stands for a peer which has sent none.
     target: TargetAccess | None = None
     # True if files that the node needs for a start were deleted, and it has not been able to replace them.
     has_lost_files: bool = False
-    # The last entry that the node has applied. Release 0.5.0 leaves it at 0, and sends only `Ping.has_history_up_to`.
+    # The last entry that the node has applied.
     applied_index: Count = 0
     # How many requests the node has redirected to a leader since its start (client_traffic.py).
     redirect_count: Count = 0
     # How long ago the node last asked a preferred leader to take over, or None if it has not since its start.
     since_asked_preferred_s: Measure | None = None
-    # True if the node leads, and has not committed in time (stalled_leader.py). Releases up to 0.10.0 omit it.
+    # True if the node leads, and has not committed in time (stalled_leader.py).
     is_late: bool = False
 
 
@@ -312,8 +312,8 @@ class Ping(Struct, frozen=True, array_like=True, tag=20):
     sent_us: Count
     health: HealthStats
     # The sender has all sealed history up to this entry (history_copies.py). This is its applied index, or 0 while it
-    # lacks some history. It is None from earlier releases, whose nodes vote only when they have all history.
-    has_history_up_to: Count | None = None
+    # lacks some history.
+    has_history_up_to: Count = 0
 
 
 class Pong(Struct, frozen=True, array_like=True, tag=21):
@@ -355,10 +355,10 @@ class ReadIndex(Struct, frozen=True, array_like=True, tag=10):
     # Identifies the request. The reply repeats it.
     number: Count
     # The follower's term. If it is the leader's, and the two nodes are a majority, the leader knows that it still leads
-    # without asking anyone (read_index.py). Releases before 0.5.0 omit it, and the default 0 is no leader's term.
+    # without asking anyone (read_index.py). The default 0 is no leader's term.
     term: Count = 0
-    # What the follower has applied, or 0 from those releases. If that is too little for the read, the leader sends a
-    # heartbeat at once, which tells the follower what it may apply.
+    # What the follower has applied. If that is too little for the read, the leader sends a heartbeat at once, which
+    # tells the follower what it may apply.
     applied_index: Count = 0
 
 
@@ -421,7 +421,7 @@ class FileFetch(Struct, frozen=True, array_like=True, tag=13):
     offset: Count
     size_bytes: Annotated[int, Meta(ge=1, le=1 << 20)]
     # With an entry, the peer may also send this many later entries of the same term, as far as they fit into
-    # `following_bytes`. Releases up to 0.6.0 send none.
+    # `following_bytes`.
     following_count: Count = 0
     following_bytes: Count = 0
 

@@ -33,6 +33,9 @@ _EPOCH_CHANGE: Final = b"\xf0"
 _FOLLOWED: Final = b"\xf1"
 # An entry that a standby copies from its primary begins with its original log index, in this many bytes.
 _INDEX_BYTES: Final = 8
+# Every node that can be a peer applies this command version, even if the configuration has a lower one for it. That
+# is so for a member that has been down since an earlier release, or whose upgrade was held until its next restart.
+VERSION_MIN: Final = 6
 
 
 class Epoch(Struct, frozen=True, array_like=True):
@@ -130,7 +133,7 @@ class Epoch(Struct, frozen=True, array_like=True):
         return valid
 
     def is_same(self, other: "Epoch") -> bool:
-        """Return whether two epochs are equal, ignoring the fields that nodes of older releases drop."""
+        """Return whether two epochs are equal, ignoring the fields that are missing in logs of earlier releases."""
         return _comparable_line(self) == _comparable_line(other)
 
     def lost_since(self, lineage: int) -> int | None:
@@ -178,7 +181,7 @@ def encode_followed(index: int, payload: bytes) -> bytes:
 
 def is_known(payload: bytes, version: int) -> bool:
     """Return whether nodes with this command version can apply a payload from another cluster's log."""
-    return payload[0] <= version or payload[:1] in (_EPOCH_CHANGE, _FOLLOWED)
+    return payload[0] <= max(VERSION_MIN, version) or payload[:1] in (_EPOCH_CHANGE, _FOLLOWED)
 
 
 def command_in(payload: bytes) -> bytes:

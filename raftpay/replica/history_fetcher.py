@@ -216,19 +216,6 @@ class HistoryFetcher:
             return ""
         return f"{self._describe()}, and cannot apply the latest payments until it has more; ask another node"
 
-    def probe_refusal(self) -> str:
-        """Return why this node must not answer a lookup without any ids, or "" if it may.
-
-        `raftpay node ready` of earlier releases sends such a lookup, and takes an answer to mean that the node has the
-        whole ledger. But clients also send it to find a leader, so it is refused only while a leader has all history.
-        """
-        leader = self._raft.leader
-        if not self._archive.is_partial or leader is None:
-            return ""
-        # With index 0, any recent report of a complete history will do.
-        is_leader_complete = self._raft.history.has_up_to(leader, 0)
-        return self._describe() if is_leader_complete else ""
-
     def _describe(self) -> str:
         """Describe the progress to a client. Only the status has the problem, which can name the backup's URL."""
         info = self.info

@@ -4,7 +4,7 @@
   the next start would serve the same wrong ledger until the nodes next compare their digests.
 - `restored-to` is left by a point-in-time restore, and tells `raftpay reconcile` that later payments were left out on
   purpose. `recovered` is left by `raftpay recover`. A node with either file does not act as a standby. A node rebuilt
-  from its peers lacks both, because adding them to the replicated state would break older releases.
+  from its peers lacks both, because they are no part of the replicated state.
 - `origin-nodes` is left by a restore, and lists the nodes of the cluster that was backed up, so that `raftpay open` can
   check that they are down. Backups of format 1 name those nodes only inside their encrypted objects.
 - `synchronous-origin` is left by a restore from a synchronous backup, which has every acknowledged payment. If the

@@ -132,7 +132,7 @@ def first_to_fetch(lacking: list[StateFile]) -> list[StateFile]:
 
 
 FORMAT_VERSION: Final = 2
-# Only a snapshot that names table files has this format, so that releases up to 0.4.0 can read all others.
+# Only a snapshot that names table files has this format.
 TABLES_FORMAT_VERSION: Final = 3
 FOLDER: Final = "snapshots"
 BLOCK_BYTES_MAX: Final = 1 << 20
@@ -157,7 +157,7 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
     members: bytes
     # The immutable files that the state needs. A `.list` file among them names further history files.
     files: list[StateFile]
-    # Where the latest terms of the log began (raft/outline.py). Releases up to 0.6.0 skip this, and do not write it.
+    # Where the latest terms of the log began (raft/outline.py). Snapshots of releases up to 0.6.0 lack this.
     term_starts: bytes = b""
 
     @property

@@ -122,7 +122,8 @@ class InMemoryLedger:
             # A node answers with a log index once its backup has every acknowledged write. Here nothing is awaited.
             call.answer(self._command_count)
         elif operation is Operations.greet:
-            call.answer(Welcome(standing=LedgerState.LIVE.value, roles=tuple(role.value for role in Role)))
+            roles = tuple(role.value for role in Role)
+            call.answer(Welcome(standing=LedgerState.LIVE.value, roles=roles, cluster_id="memory"))
         else:
             call.refuse(UNSUPPORTED, "an in-memory ledger has no nodes and no tokens. Use the fixture raftpay_cluster")
 

@@ -17,12 +17,9 @@ EXPIRY_WARNING_S: Final = 30 * 86_400
 _EXPIRED_S_MAX: Final = 86_400
 
 
-def warning_s(lifetime_s: float | None) -> float:
-    """Return how many seconds before a certificate's expiry the warning begins.
-
-    `lifetime_s` is None if it is unknown, because nodes of older releases do not report it.
-    """
-    return EXPIRY_WARNING_S if lifetime_s is None else min(EXPIRY_WARNING_S, lifetime_s / 4)
+def warning_s(lifetime_s: float) -> float:
+    """Return how many seconds before a certificate's expiry the warning begins."""
+    return min(EXPIRY_WARNING_S, lifetime_s / 4)
 
 
 @dataclass(frozen=True, slots=True)

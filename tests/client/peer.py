@@ -18,7 +18,7 @@ import msgspec
 
 from raftpay import AsyncClient
 from raftpay.ledger import Account, CreateAccountResult, CreateTransferResult, Transfer
-from raftpay.protocol import EpochInfo
+from raftpay.protocol import EpochInfo, Welcome
 from raftpay.wire.rpc import RpcDecoder, RpcRequest, encode_error, encode_response
 
 LIMIT_S = 10.0
@@ -98,6 +98,13 @@ def answer_with(result: object) -> Action:
     return lambda arrival: arrival.answer_with(result)
 
 
+def welcome(epoch: EpochInfo) -> Welcome:
+    """A whole handshake reply. A test gives the epoch, and those further fields that it cares about."""
+    standing = "closed" if epoch.is_ended else "live" if epoch.is_open else "standby"
+    given = {name: value for name, value in msgspec.structs.asdict(epoch).items() if value != ""}
+    return Welcome(**{"standing": standing, "cluster_id": "pay"} | given)
+
+
 class Peer:
     """One scripted node."""
 
@@ -166,7 +173,7 @@ class Peer:
         if request.method == "greet":
             # No part of the script.
             self.greetings += msgspec.msgpack.decode(request.params)
-            transport.write(encode_response(request.message_id, self.epoch))
+            transport.write(encode_response(request.message_id, welcome(self.epoch)))
             self._changed.set()
             return
         method, _, left_ms = request.method.partition("@")

@@ -50,7 +50,6 @@ def assert_every_sign_says(node, replica, *, lacks_history):
     assert is_partial(replica.disk) == lacks_history
     assert has_history_source(replica.disk) == lacks_history
     assert bool(replica.fetcher.info) == lacks_history
-    assert bool(replica.fetcher.probe_refusal()) == lacks_history
 
 
 @table(
@@ -197,11 +196,3 @@ def test_a_stopped_fetcher_writes_nothing(node, partial):
         partial.fetcher.look()
 
     assert partial.disk.files() == files
-
-
-def test_probes_are_refused_only_while_a_leader_has_all_history(node, partial):
-    node.raft.history.has_up_to = lambda peer, _index: peer != "n2"
-
-    for leader in (None, "n2", "n3"):
-        node.raft.leader = leader
-        assert bool(partial.fetcher.probe_refusal()) == (leader == "n3")

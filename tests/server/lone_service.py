@@ -89,7 +89,7 @@ class LoneService(Service, Requests):
         node.apply(CreateAccounts(ACCOUNTS))
         node.scrubber = None
         node.sealer = SimpleNamespace(on_behind=[])
-        node.fetcher = SimpleNamespace(read_refusal=str, probe_refusal=str)
+        node.fetcher = SimpleNamespace(read_refusal=str)
         node.query_jobs = node.write_jobs = JobRunner(node.environment.threads, node.fetcher, nothing)
         node.raft.lead_requests = SimpleNamespace()
         node.raft.health.clients = SimpleNamespace(redirect_count=0)

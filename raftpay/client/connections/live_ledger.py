@@ -164,7 +164,7 @@ class KnownLedger:
     def choose(self, node: Welcome) -> None:
         """Make this node's ledger the client's, tentatively."""
         self.lineage = node.lineage
-        # An old node names no bootstrap id. No successor could be recognized, so that choice is final.
+        # The ledger in memory has no bootstrap id. No successor could be recognized, so that choice is final.
         self._tentative_id = node.founding_id or None
 
     def confirm(self) -> None:

@@ -210,7 +210,7 @@ class TransferCreator:
     def _is_too_old(self, event: Transfer) -> bool:
         """Return whether an imported transfer is too old: not later than every existing row, or in a closed period.
 
-        Both cases share one result, because clients of release 0.3.0 do not know PERIOD_CLOSED.
+        Both cases share one result. Another one would need a new command version.
         """
         transfers = self._transfers
         if self._tables.calendar.is_closed_at(event.timestamp):
@@ -606,7 +606,7 @@ class TransferCreator:
         is_transaction = stored.flags == NOTE
         belongs_to_transaction = is_transaction or stored.transaction_id
         if belongs_to_transaction and is_visible(self._tables, stored):
-            # The id belongs to a transaction or a leg, so this is no retry. Older clients know no better result.
+            # The id belongs to a transaction or a leg, so this is no retry. The command version fixes the result.
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_FLAGS
         return self.compare(event, stored)
 
@@ -649,7 +649,7 @@ class TransferCreator:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_CURRENCY
         if stored.code not in accepted_codes:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_CODE
-        # Compare the metadata and value date only if the retry has them, because older clients cannot send them.
+        # Compare the metadata and value date only if the retry has them. The command version fixes that.
         if event.metadata and encode_metadata(event.metadata) != stored.metadata:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_METADATA
         if event.value_date is not None and not self._matches_value_date(day_number(event.value_date), stored):

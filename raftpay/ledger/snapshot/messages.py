@@ -26,7 +26,8 @@ from raftpay.ledger.snapshot.digest import HasherState
 from raftpay.ledger.table_files import TableRef
 from raftpay.ledger.types import TABLE_FILES_VERSION, Access
 
-# A snapshot is written in the oldest format version that fits its content, so that older releases can read it.
+# A snapshot is written in the oldest format version that fits its content. A ledger from an old backup can
+# lack what the later versions require, such as `v4_start`.
 # - Version 2 has 32-bit links and starts at row 0. Version 3 has neither limit, and version 4 adds the access list.
 # - Version n + 1 has the row columns of command version n (row.py).
 # - A ledger needs version 5 once it has applied a command of version 4, and version 6 while it has settings.

@@ -15,7 +15,7 @@ memory, and must arrive at its current balances.
 
 messages.py describes the format. A snapshot of version n + 1 has the row columns of command version n. Several parts
 changed with command version 4. `v4_start` has the row and the account at which the ledger began to use that version. It
-is None until then, and the snapshot keeps to the older parts, so that older releases can read it.
+is None until then, and the snapshot keeps to the older parts.
 """
 
 from array import array
@@ -107,7 +107,7 @@ class LedgerSnapshot:
         self._v4_start = (
             None if tables.v4_start is None else Version4Part(*tables.v4_start, transfers.notes, pendings.open_count)
         )
-        # Choose the oldest format version that can express the state, so that older releases can read the snapshot.
+        # Choose the oldest format version that can express the state.
         if tables.settings.values:
             version = SETTINGS_VERSION + 1
         elif self._v4_start:

@@ -107,7 +107,7 @@ class LedgerTables:
         # The sum of all amounts ever transferred. Snapshots store it.
         self.volume = 0
         # The position at which the first command of version 4 was applied, or None before that. While it is None, the
-        # ledger stores nothing that older releases do not store.
+        # ledger keeps the stored form and the digest of the earlier versions.
         self.v4_start: Version4Start | None = None
         # Whether hold statuses and refunded amounts leave memory with their rows. Command version 4 turns this on.
         self.evicts_outcomes = False
@@ -152,8 +152,8 @@ class LedgerTables:
     def use_cards(self) -> None:
         """Record permanently that a feature of CARDS_VERSION, such as a value date, is in use.
 
-        Older nodes would misread the rows. Settings came with the same command version, and a ledger that has any
-        setting never goes back to an older version (`Ledger.version_min`). So storing one prevents a downgrade.
+        The setting is part of the digest, so every node must store it at the same entry. A ledger that has any setting
+        never goes back to an older command version (`Ledger.version_min`).
         """
         if not self.uses_cards:
             self.settings.put(_USES_CARDS, b"yes")

@@ -32,7 +32,7 @@ TIMEOUT_S: Final = 5.0
 WAITING_MAX: Final = 4096
 # Chunks go out in bursts. So after a pause, a sender may exceed its rate limit by this many seconds' worth of bytes.
 CATCH_UP_S: Final = 0.05
-# A request for this name, which no snapshot has, gets a list of the node's snapshots. Release 0.5.0 answers "missing".
+# A request for this name, which no snapshot has, gets a list of the node's snapshots.
 SNAPSHOT_LIST_NAME: Final = f"{SNAPSHOTS_FOLDER}/0-0.snap"
 # A node sends at most this many entries along with a requested one, so that it is not kept from its other work.
 FOLLOWING_COUNT_MAX: Final = 8192

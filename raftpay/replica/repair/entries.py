@@ -98,7 +98,7 @@ class EntryFetcher:
                 continue
             percent_before = 100 * len(entries) // wanted_count
             entries += (Entry(index, term, payload) for index, payload in enumerate(payloads, first))
-            # An older peer sends one entry at a time, so a line is logged only for each percent.
+            # Large entries arrive one at a time, so a line is logged only for each percent.
             if 100 * len(entries) // wanted_count > percent_before:
                 log_line(
                     logger, logging.INFO, "fetching lost entries", peer=self.peer, have=len(entries), of=wanted_count

@@ -137,8 +137,8 @@ def _cursor_error(
     # The feed has no end until the first command of version 4 has fixed the order of the account openings.
     if after == "end":
         return Rejected(
-            "the end of the events is not known while a node has an older release: upgrade all nodes, then wait ten "
-            "seconds. Until then, read from the start",
+            "the end of the events is not known until this ledger of an early release has had its first write. Open "
+            "it and wait ten seconds, or read from the start",
             code="unsupported",
         )
     if try_position(request.after) is None:

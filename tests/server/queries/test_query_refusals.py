@@ -2,7 +2,6 @@
 
 from dataclasses import replace
 
-import pytest
 from msgspec.structs import astuple
 
 from raftpay.ledger import AccountsQuery, Transaction, Transfer
@@ -135,14 +134,13 @@ def test_a_query_runs_only_for_a_caller_that_can_take_the_answer(node, facts, le
     slow_query(node, facts, left_s).assert_is(refusal)
 
 
-@pytest.mark.parametrize(("refusal", "refused_ids"), [("probe_refusal", []), ("read_refusal", ["ann"])])
-def test_a_node_that_lacks_history_refuses_probes_and_reads_for_their_own_reasons(node, refusal, refused_ids):
+def test_a_node_that_waits_for_history_refuses_reads_but_answers_probes(node):
     service = LoneService(node)
     service.ask("lookup_accounts", ["ann"]).assert_is("ok")
-    setattr(node.fetcher, refusal, lambda: "still fetching")
+    node.fetcher.read_refusal = lambda: "still fetching"
 
     for ids in ([], ["ann"]):
-        service.ask("lookup_accounts", ids).assert_is("unavailable: still fetching" if ids == refused_ids else "ok")
+        service.ask("lookup_accounts", ids).assert_is("unavailable: still fetching" if ids else "ok")
         service.ask("lookup_accounts", ids, "local").assert_is("ok")
 
 
