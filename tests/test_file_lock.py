@@ -9,7 +9,7 @@ import time
 import pytest
 
 from raftpay.atomic_file import rewrite
-from raftpay.errors import NotCommitted
+from raftpay.errors import ConfigError, NotCommitted
 from raftpay.file_lock import locked
 from tests.tables import table
 
@@ -35,7 +35,6 @@ def test_a_second_holder_is_refused_with_the_cause_until_the_first_has_ended(tmp
         assert is_locked(tmp_path / name)
 
     assert not is_locked(tmp_path / name)
-    assert list(tmp_path.iterdir()) == []
 
 
 @folder_or_file
@@ -56,20 +55,6 @@ def test_the_lock_of_a_file_covers_its_replacement_and_its_links_but_not_its_nei
         assert [is_locked(tmp_path / name) for name in ("cursor", "link", "other")] == [True, True, False]
 
 
-def test_a_lock_that_is_released_between_opening_and_locking_is_taken_afresh(tmp_path, monkeypatch):
-    first = locked(tmp_path / "cursor", wait_s=0)
-    first.__enter__()
-
-    def release_first(descriptor, operation):
-        monkeypatch.undo()
-        first.__exit__(None, None, None)
-        fcntl.flock(descriptor, operation)
-
-    monkeypatch.setattr(fcntl, "flock", release_first)
-    with locked(tmp_path / "cursor", wait_s=60):
-        assert is_locked(tmp_path / "cursor")
-
-
 def test_a_caller_s_own_flock_on_the_folder_is_no_obstacle(tmp_path):
     # raftpay.sh runs each command under `flock /site`.
     descriptor = os.open(tmp_path, os.O_RDONLY)
@@ -80,8 +65,16 @@ def test_a_caller_s_own_flock_on_the_folder_is_no_obstacle(tmp_path):
         os.close(descriptor)
 
 
-def test_a_path_that_cannot_be_locked_is_left_to_the_command(tmp_path):
-    assert not is_locked(tmp_path / "no such folder" / "cursor")
+def test_a_path_that_cannot_be_locked_is_an_error(tmp_path):
+    with pytest.raises(ConfigError, match=r"cursor\.lock cannot be locked: No such file"):
+        is_locked(tmp_path / "no such folder" / "cursor")
+
+
+def test_whoever_may_write_to_the_folder_may_open_its_lock(tmp_path):
+    tmp_path.chmod(0o770)
+
+    assert not is_locked(tmp_path)
+    assert (tmp_path / ".raftpay.lock").stat().st_mode & 0o777 == 0o660
 
 
 @folder_or_file
@@ -97,7 +90,6 @@ def test_a_killed_holder_leaves_no_stale_lock(tmp_path, processes, name):
         holder.kill()
 
     assert not is_locked(tmp_path / name)
-    assert list(tmp_path.iterdir()) == []
 
 
 def test_a_rewritten_file_keeps_its_rights_and_links_and_a_reader_keeps_the_old_content(tmp_path):

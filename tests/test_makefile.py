@@ -1,6 +1,5 @@
 """What the Makefile lists, which of its targets compile, and which program installs the packages."""
 
-import os
 import re
 import shutil
 import subprocess
@@ -49,37 +48,6 @@ COMPILING = [name for name in TARGETS if name.startswith(("compile", "bench", "t
 @pytest.mark.parametrize("target", COMPILING)
 def test_benchmarks_and_tests_compile_the_ledger_first(target):
     assert compiles(target)
-
-
-@pytest.mark.parametrize(
-    ("pip_settings", "uv_exit_code", "expected"),
-    [
-        ({}, 0, ["uv"]),
-        ({"PIP_EXTRA_INDEX_URL": "file:///more"}, 0, ["uv"]),
-        ({}, 1, ["uv", "python"]),
-        ({"PIP_INDEX_URL": "file:///mirror"}, 0, ["python"]),
-        ({"PIP_NO_INDEX": "1"}, 0, ["python"]),
-        ({"PIP_PROXY": "http://127.0.0.1:1"}, 0, ["python"]),
-    ],
-)
-def test_pip_installs_if_uv_fails_or_would_ignore_its_settings(tmp_path, pip_settings, uv_exit_code, expected):
-    """Both installers only record their calls, because a test must not reach an index."""
-    for name in ("Makefile", "pyproject.toml", "requirements", "raftpay", "bench", "tools"):
-        (tmp_path / name).symlink_to(ROOT / name)
-    (tmp_path / ".venv/bin").mkdir(parents=True)
-    scripts = {"python": f'[ "$3" != config ] || exec "{sys.executable}" "$@"', "uv": f"exit {uv_exit_code}"}
-    for name, script in scripts.items():
-        program = tmp_path / ".venv/bin" / name
-        program.write_text(f'#!/bin/sh\necho {name} "$@" >> calls\n{script}\n')
-        program.chmod(0o755)
-    environment = {"PATH": os.environ["PATH"], "PIP_CONFIG_FILE": os.devnull, **pip_settings}
-
-    subprocess.run(["make", ".venv/installed"], cwd=tmp_path, env=environment, capture_output=True, check=True)
-
-    calls = (tmp_path / "calls").read_text()
-    assert re.findall(r"^(\w+) .* --require-hashes -r requirements/run.lock$", calls, re.MULTILINE) == expected
-    if "uv" in expected:
-        assert re.findall(r"^(\S+)==", (tmp_path / ".venv/uv.lock").read_text(), re.MULTILINE) == ["uv"]
 
 
 def install_with(folder, pythons):

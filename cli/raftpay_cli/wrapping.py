@@ -5,10 +5,10 @@ Output to a pipe or a file is not wrapped.
 
 import os
 import re
+import textwrap
 from typing import Final, TextIO
 
-# A command in backticks counts as one word, so that it can be copied in one piece.
-_SPACES_AND_WORD: Final = re.compile(r"( *)((?:`[^`]*`|[^ ])+)")
+_COMMAND: Final = re.compile(r"`[^`]*`")
 
 
 def wrapped_for(stream: TextIO, text: str, *, indent: int = 0) -> str:
@@ -26,11 +26,7 @@ def _wrap_line(line: str, width: int, indent: int) -> str:
     # Do not wrap an indented line, because it is a command to be copied, or a quotation from a file.
     if line.startswith(" "):
         return line
-    rows = [""]
-    for spaces, word in _SPACES_AND_WORD.findall(line):
-        if not rows[-1] or len(rows[-1] + spaces + word) <= width:
-            rows[-1] += spaces + word
-        else:
-            # Indent less if the word would not fit otherwise.
-            rows.append(" " * min(indent, width - len(word)) + word)
-    return "\n".join(rows)
+    # A command in backticks counts as one word. Pasted with a line break in it, its first half would run alone.
+    line = _COMMAND.sub(lambda command: command[0].replace(" ", "\0"), line)
+    filled = textwrap.fill(line, width, subsequent_indent=" " * indent, break_long_words=False, break_on_hyphens=False)
+    return filled.replace("\0", " ")

@@ -91,17 +91,10 @@ def decode_control_request(line: bytes) -> ControlRequest:
 @contextlib.contextmanager
 def socket_path(directory: Path) -> Iterator[str]:
     """Yield a short path to the directory's control socket. The path is valid only within the context."""
-    if not os.path.isdir("/proc/self/fd"):
-        # Without /proc, use a symlink as the short path. It goes into /tmp, because $TMPDIR may be a long path.
-        with tempfile.TemporaryDirectory(dir="/tmp") as folder:
-            os.symlink(directory.absolute(), f"{folder}/link")
-            yield f"{folder}/link/{SOCKET_NAME}"
-        return
-    handle = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        yield f"/proc/self/fd/{handle}/{SOCKET_NAME}"
-    finally:
-        os.close(handle)
+    # The link goes into /tmp, because $TMPDIR may be a long path.
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:
+        os.symlink(directory.absolute(), f"{folder}/link")
+        yield f"{folder}/link/{SOCKET_NAME}"
 
 
 def listen(directory: Path) -> socket.socket:

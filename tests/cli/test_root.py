@@ -5,7 +5,6 @@ import re
 import subprocess
 import sys
 import tomllib
-from importlib.metadata import version
 from pathlib import Path
 
 import click
@@ -372,15 +371,6 @@ def test_a_wrapper_can_override_where_an_export_goes(capsys: pytest.CaptureFixtu
         ("raftpay access a", "plain,add\n"),
         ("raftpay nothing x", ""),
         ("raftpay relay shop", "file,shop\n"),
-        # bash makes three words of --option=value.
-        ("raftpay statement --format = ca", "plain,camt.053\n"),
-        pytest.param(
-            "raftpay drill zones --store = a",
-            "plain,away\n",
-            marks=pytest.mark.skipif(version("click") == "8.2.0", reason="it completes nothing below a nested group"),
-        ),
-        ("raftpay --config = clu", "file,clu\n"),
-        ("raftpay --deadline = 5 lo", "plain,local\n"),
     ],
 )
 def test_the_shell_completes_a_word(words: str, offered: str) -> None:

@@ -38,12 +38,20 @@ def test_three_variables_are_enough(node):
     assert node.arrivals[0].params == [TOKEN]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_a_token_file_may_come_from_any_editor(tmp_path, encoding):
     node_context(tmp_path)
     (tmp_path / "till.token").write_text(f" {TOKEN}\r\n", encoding)
 
     assert client_tls(tmp_path / "till.token").token == TOKEN
+
+
+def test_a_token_file_in_another_encoding_is_refused_with_the_cause(tmp_path):
+    node_context(tmp_path)
+    (tmp_path / "till.token").write_text(TOKEN, "utf-16")
+
+    with pytest.raises(ConfigError, match="expected one line of UTF-8"):
+        client_tls(tmp_path / "till.token")
 
 
 @pytest.mark.parametrize("blank", ["", "\n"])

@@ -9,8 +9,6 @@ bytes as an in-memory file (memfd), or on macOS as a temporary file. It is never
 
 # ruff: noqa: S608  (only column names, numbers and quoted texts of our own are put into SQL here)
 
-import ctypes
-import os
 import tempfile
 import threading
 from collections.abc import Iterable, Iterator
@@ -34,7 +32,6 @@ if TYPE_CHECKING:
 
 # DuckDB's memory limit.
 _MEMORY_MAX: Final = "512MB"
-_MFD_CLOEXEC: Final = 1
 SQL_TYPES: Final = {"<i8": "BIGINT", "<i4": "INTEGER", "<u4": "UINTEGER", "<u2": "USMALLINT"}
 
 
@@ -142,35 +139,14 @@ class ParquetStore:
     @contextmanager
     def _reading(self, name: str, data: bytes) -> Iterator[tuple["DuckDBPyConnection", str]]:
         """Yield the DuckDB connection and a path to `data`. DuckDB's errors become CorruptionError."""
-        with memory_file(data) as path, self._lock:
+        with tempfile.TemporaryFile() as file, self._lock:
+            file.write(data)
+            file.flush()
             try:
-                yield self._connection(), path
+                yield self._connection(), f"/dev/fd/{file.fileno()}"
             # DuckDB raises UnicodeDecodeError if its own error message quotes corrupt bytes.
             except (import_module("duckdb").Error, UnicodeDecodeError) as error:
                 raise CorruptionError(f"{name}: not readable as part of a segment: {error}", files=[name]) from error
-
-
-@contextmanager
-def memory_file(data: bytes) -> Iterator[str]:
-    """Yield a path at which this process can open these bytes as a file, kept in memory if the system allows."""
-    # libc is called directly, because Python builds for old systems, such as conda's, lack os.memfd_create.
-    memfd_create = getattr(ctypes.CDLL(None, use_errno=True), "memfd_create", None)
-    if memfd_create is None or not os.path.isdir("/proc/self/fd"):
-        with tempfile.NamedTemporaryFile(prefix="raftpay-segment-") as file:
-            file.write(data)
-            file.flush()
-            yield file.name
-        return
-    descriptor = memfd_create(b"segment", _MFD_CLOEXEC)
-    if descriptor < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    try:
-        view = memoryview(data)
-        while view:
-            view = view[os.write(descriptor, view) :]
-        yield f"/proc/self/fd/{descriptor}"
-    finally:
-        os.close(descriptor)
 
 
 def _check_columns(
