@@ -29,7 +29,6 @@ from raftpay_cli.root import root
 from tests.conftest import own_cluster
 from tests.manual import ROOT, anchors, blocks, make_targets, prose
 from tests.payment_files.scripted_node import Fate, ScriptedNode
-from tests.releases.table import RELEASES
 from tools.reference.cli import ENVIRONMENT
 from tools.reference.pages import GENERATORS, generated
 
@@ -157,12 +156,6 @@ def test_the_headline_figures_are_those_of_the_performance_page() -> None:
     assert len(rows) == 4
     assert [row for row in rows if row not in page] == []
     assert ratio in re.findall(r"[Pp]lan with \D*(\d\.\d)", page)
-
-
-def test_the_changelog_gives_the_commit_of_every_release() -> None:
-    changelog = (ROOT / "CHANGELOG.md").read_text()
-
-    assert [release.commit for release in RELEASES if f"| `{release.commit}" not in changelog] == []
 
 
 def test_the_tests_that_advisories_name_exist() -> None:

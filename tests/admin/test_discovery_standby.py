@@ -8,14 +8,14 @@ from raftpay.errors import ConfigError
 from raftpay.protocol import EpochInfo, FollowingInfo
 from tests.client.samples import STATUS
 
-ACTIVE = replace(STATUS, founding_id=1, has_quorum=True)
-RESTORED = replace(ACTIVE, founding_id=2, epoch=EpochInfo(2, is_open=False, origin_id=1))
-STANDBY = replace(RESTORED, following=FollowingInfo("file:///backup", 1, 1, ""))
-PROMOTED = replace(RESTORED, epoch=EpochInfo(2, origin_id=1))
+ACTIVE = replace(STATUS, founding_id=1, has_quorum=True, standing="live")
+RESTORED = replace(ACTIVE, founding_id=2, epoch=EpochInfo(2, is_open=False, origin_id=1), standing="unopened")
+STANDBY = replace(RESTORED, following=FollowingInfo("file:///backup", 1, 1, ""), standing="standby")
+PROMOTED = replace(RESTORED, epoch=EpochInfo(2, origin_id=1), standing="live")
 NODES = {
     "active": ACTIVE,
     "electing": replace(ACTIVE, is_ready=False),
-    "ended": replace(ACTIVE, epoch=EpochInfo(is_open=False, is_ended=True)),
+    "ended": replace(ACTIVE, epoch=EpochInfo(is_open=False, is_ended=True), standing="closed"),
     "standby": STANDBY,
     "second-standby": replace(STANDBY, founding_id=3),
     "promoted": PROMOTED,

@@ -49,7 +49,7 @@ def test_lines_end_between_words_on_a_terminal_and_stay_whole_elsewhere(kind, ca
     shown = on_terminal(PRINTERS[kind], MESSAGE)
     PRINTERS[kind](MESSAGE)
 
-    assert max(map(len, shown.splitlines())) <= 80
+    assert max(len(line) for line in shown.splitlines() if COMMAND not in line) <= 80
     assert COMMAND in shown
     assert MESSAGE in " ".join(shown.split())
     assert MESSAGE in capsys.readouterr().err

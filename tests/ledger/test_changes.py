@@ -78,7 +78,7 @@ def test_an_old_account_imported_with_an_early_time_moves_no_event_that_was_read
         Command(300, [CreateAccounts([Account("old", "EUR", flags=AccountFlag.IMPORTED, timestamp=150)])]), version=OLD
     )
     assert read(ledger) == early
-    with pytest.raises(Rejected, match="upgrade") as refused:
+    with pytest.raises(Rejected, match="first write") as refused:
         page(ledger, "end")
 
     ledger.apply(Command(400, [AuditEvent("eve", "freeze old", Operate(OperatorAction.FREEZE, "old"))]), version=OLD)

@@ -29,7 +29,7 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.slices import run_slices
 from raftpay.payment_files.register import FILES
-from raftpay.protocol import EpochInfo, LedgerClock, NodeStatus
+from raftpay.protocol import LedgerClock, NodeStatus, Welcome
 from raftpay.protocol.status import HistoryInfo
 from raftpay.wire.rpc import RpcDecoder, RpcRequest, array_length, encode_error, encode_response
 
@@ -176,7 +176,7 @@ class ScriptedNode:
                 for message in decoder.feed(data):
                     assert isinstance(message, RpcRequest)
                     if message.method == "greet":
-                        writer.write(encode_response(message.message_id, EpochInfo()))
+                        writer.write(encode_response(message.message_id, Welcome(standing="live", cluster_id="pay")))
                         continue
                     if message.method == "lookup_refusals":
                         reasons = run_slices(self.ledger.queries.lookup_refusals(_LOOKUP.decode(message.params)[0]))

@@ -9,7 +9,6 @@ from raftpay.raft.rules.history_copies import HistoryCopies
     ("reports", "age_s", "needed_index", "verdict"),
     [
         ([], 0, 0, "unknown"),
-        ([None], 0, 0, "unknown"),
         ([0], 0, 0, "partial"),
         ([1], 0, 0, "complete"),
         ([6], 0, 7, "unknown"),

@@ -16,10 +16,9 @@ from raftpay_lab.drills.load import run_load
 from tests.campaigns.containers.lab import FOLDER, OWNER, grant_namespace, report
 from tests.campaigns.containers.page import block, shell, wait_until
 from tests.campaigns.containers.shop import Shop
-from tests.releases.table import RELEASES, unpack
+from tests.releases.table import LAST, unpack
 
 SITE = FOLDER / "pay"
-LAST = RELEASES[-1]
 OVERLOAD_S = 120
 # With so little of a core, callers on the same machine can overload it.
 SMALL_GATEWAY = """
@@ -36,16 +35,16 @@ as_owner = partial(sh, env=os.environ | {"KUBECONFIG": OWNER.split()[-1]})
 def install():
     options = "--node n1 --node n2 --node n3 --gateway n1 --relay n3 --webhook https://shop.example --token shop=payer"
     environment = os.environ | unpack(LAST, FOLDER / "release").environment
-    init = f"python -m raftpay_cli init --cluster pay --kubernetes --image raftpay:{LAST.hold} {options}"
+    init = f"python -m raftpay_cli init --cluster pay --kubernetes --image raftpay:{LAST.version} {options}"
     shell(FOLDER, init, env=environment)
-    assert LAST.hold in shell(FOLDER, "python -m raftpay_cli --version", env=environment)
+    assert LAST.version in shell(FOLDER, "python -m raftpay_cli --version", env=environment)
     sh(grant_namespace("pay"))
     as_owner("kubectl apply -k .; ./raftpay.sh found --deadline 600")
 
 
 def upgrade_only_the_image():
     file = SITE / "kustomization.yaml"
-    file.write_text(file.read_text().replace(LAST.hold, __version__))
+    file.write_text(file.read_text().replace(LAST.version, __version__))
     as_owner("kubectl apply -k .; ./raftpay.sh restart")
 
 
@@ -100,7 +99,7 @@ def overload():
 def main():
     install()
     shop = Shop(["https://raftpay-gateway.pay.svc"], SITE)
-    with shop.during(f"the files of {LAST.hold} get the present image"):
+    with shop.during(f"the files of {LAST.version} get the present image"):
         upgrade_only_the_image()
     with shop.during("the namespace's admin updates the files"):
         update_files()

@@ -17,10 +17,10 @@ from tests.campaigns.containers.aws import Aws
 from tests.campaigns.containers.lab import FOLDER, OWNER, ZONES, grant_namespace, report
 from tests.campaigns.containers.page import block, shell, wait_until
 from tests.campaigns.containers.shop import Shop
-from tests.releases.table import RELEASES
+from tests.releases.table import LAST
 
 SITE = FOLDER / "pay"
-LAST_VERSION = RELEASES[-1].hold
+LAST_VERSION = LAST.version
 LABELS = {"main": "paris-a", "near": "paris-b", "far": "madrid-a", "annex": "paris-a"}
 sh = partial(shell, SITE)
 

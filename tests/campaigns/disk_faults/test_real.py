@@ -118,15 +118,13 @@ def test_a_damaged_identity_is_refused_and_a_damaged_lock_is_harmless(cut, tmp_p
         assert read_files(tmp_path)[SEGMENT] == cut[DAMAGED][SEGMENT]
 
 
-@pytest.mark.parametrize("is_old_first", [True, False], ids=["cut under 0.6.0", "cut under this release"])
-def test_after_a_power_cut_the_two_releases_open_each_others_data(earlier_releases, nodes, tmp_path, is_old_first):
-    old = unpack(next(release for release in RELEASES if release.hold == "0.6.0"), tmp_path / "old")
-    first, second = (old, PRESENT) if is_old_first else (PRESENT, old)
-    put(nodes, after_power_cut(tmp_path, first))
+def test_the_data_of_a_release_without_journal_marks_opens_after_a_power_cut(earlier_releases, nodes, tmp_path):
+    old = unpack(next(release for release in RELEASES if release.version == "0.6.0"), tmp_path / "old")
+    put(nodes, after_power_cut(tmp_path, old))
     paid = list(PAID)
 
-    for code in (second, first, second):
-        nodes.run(code, DAMAGED, BEHIND)
+    for _ in range(2):
+        nodes.run(PRESENT, DAMAGED, BEHIND)
         paid.append(f"more-{len(paid)}")
         pay(nodes, paid[-1:])
         check_paid(nodes, paid)

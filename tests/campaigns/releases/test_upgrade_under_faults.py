@@ -11,14 +11,13 @@ from tests.campaigns.releases.customers import Customers
 from tests.campaigns.releases.operations import MakeNodes, bootstrap
 from tests.campaigns.releases.upgrade_under_faults import (
     FAULTS,
-    LAST,
     MixedCluster,
     Stage,
     UpgradeReport,
     check_alike,
     upgrade_under_faults,
 )
-from tests.releases.table import DEADLINE_S, PRESENT, Code, compile_once
+from tests.releases.table import DEADLINE_S, LAST, PRESENT, Code, compile_once
 
 pytestmark = pytest.mark.usefixtures("earlier_releases")
 
@@ -29,7 +28,7 @@ def test_nodes_change_their_release_under_every_fault_and_nothing_is_lost(tmp_pa
     upgrade_under_faults(tmp_path, 0, report)
 
     assert report.faults >= len(FAULTS)
-    assert min(report.upgrades, report.pins, report.rollbacks, report.operations_checked) > 0
+    assert min(report.upgrades, report.rollbacks, report.operations_checked) > 0
     assert report.accounts > 65_536
 
 
@@ -59,7 +58,7 @@ def test_a_snapshot_field_that_the_old_release_misreads_is_caught(make_nodes: Ma
     with Client(nodes.addresses, deadline_s=DEADLINE_S) as client:
         customers = Customers(client)
         customers.open(100)
-        cluster.change("n1", Stage.PINNED, is_killed=True)
+        cluster.change("n1", Stage.NEW, is_killed=True)
         customers.change_some(random.Random(1))
         changed_index = nodes.wait_answer(nodes.wait_leader()).commit_index
         customers.open(3000)

@@ -1,10 +1,11 @@
-"""Upgrades, pins and rolls back real nodes of the last release and of the present code, while faults strike.
+"""Upgrades and rolls back real nodes of the last release and of the present code, while faults strike.
 
     python -m tests.campaigns.releases.upgrade_under_faults --seed 7 --minutes 10
 
 Each round injects one fault, changes the release of some nodes while the fault lasts, repairs it, and compares the
-nodes. Clients and gateways of both releases pay and read throughout. At the end each release restores the backup. The
-seed determines the faults and the changes, but not their timing. The last line of the output is an UpgradeReport.
+nodes. Clients and gateways of both releases pay and read throughout. A standby follows, and changes its release in
+each round too. At the end each release restores the backup. The seed determines the faults and the changes, but not
+their timing. The last line of the output is an UpgradeReport.
 """
 
 import argparse
@@ -34,9 +35,8 @@ from raftpay_lab.drills.load import Payers
 from raftpay_lab.drills.verification import verify_ledger
 from tests.campaigns.releases.customers import Customers
 from tests.campaigns.releases.operations import RESULTS, bootstrap, wait_backed_up, wait_sealed
-from tests.releases.table import DEADLINE_S, PRESENT, RELEASES, Code, Nodes, compile_once
+from tests.releases.table import DEADLINE_S, LAST, PRESENT, Code, Nodes, compile_once
 
-LAST: Final = RELEASES[-1]
 FAULTS: Final = ("kill", "blackout", "pause", "partition", "wipe")
 # More than one table file holds.
 CUSTOMERS: Final = 66_000
@@ -51,12 +51,11 @@ _ERROR_LINE: Final = re.compile(r"^\S+ (?:ERROR|CRITICAL) .*", re.MULTILINE)
 
 class Stage(Enum):
     OLD = "the old release"
-    PINNED = "the present code, pinned"
     NEW = "the present code"
 
 
 class UpgradeReport(msgspec.Struct, kw_only=True):
-    """upgrades: changes from the old release. pins: changes to the pinned present code. rollbacks: changes back.
+    """upgrades: changes from the old release. rollbacks: changes back.
 
     is_compiled: whether both releases ran with their compiled ledgers.
     operations_checked: the calls whose history is linearizable. payments: further ones, which every node has once.
@@ -65,12 +64,11 @@ class UpgradeReport(msgspec.Struct, kw_only=True):
     seed: int
     is_good: bool = False
     failures: list[str] = []
-    release: str = LAST.hold
+    release: str = LAST.version
     is_compiled: bool = False
     seconds: int = 0
     faults: int = 0
     upgrades: int = 0
-    pins: int = 0
     rollbacks: int = 0
     operations_checked: int = 0
     payments: int = 0
@@ -100,7 +98,8 @@ class MixedCluster:
         say(f"{fault}: {'all nodes' if fault == 'blackout' else victim}")
         self._inject(fault, victim)
         for name in rng.sample(nodes.names, rng.randint(1, 2)):
-            self.change(name, self._next_stage(name), is_killed=rng.random() < 0.5)
+            stage = Stage.NEW if self._stages[name] is Stage.OLD else Stage.OLD
+            self.change(name, stage, is_killed=rng.random() < 0.5)
             if rng.random() < 0.25:
                 # The release may be reading what the other one wrote, or writing its first files.
                 time.sleep(rng.uniform(*_LASTS_S))
@@ -121,7 +120,6 @@ class MixedCluster:
         elif state in (NodeState.RUNNING, NodeState.PAUSED):
             self._nodes.kill(name)
         self._report.upgrades += self._stages[name] is Stage.OLD
-        self._report.pins += stage is Stage.PINNED
         self._report.rollbacks += stage is Stage.OLD
         self._stages[name] = stage
         self._start(name)
@@ -136,17 +134,8 @@ class MixedCluster:
                 pause_s=0.2,
             )
 
-    def _next_stage(self, name: str) -> Stage:
-        # Once all nodes run the present code unpinned, the way back is open only if the format is the same.
-        upgraded = [Stage.PINNED, Stage.NEW] if LAST.has_present_format else [Stage.PINNED]
-        if self._stages[name] is Stage.OLD:
-            return self._rng.choice(upgraded)
-        return self._rng.choice([Stage.OLD, Stage.OLD, *(one for one in upgraded if one is not self._stages[name])])
-
     def _start(self, name: str) -> None:
-        stage = self._stages[name]
-        code = self._old if stage is Stage.OLD else self._new
-        self._nodes.run(code, name, hold=LAST.hold if stage is Stage.PINNED else "")
+        self._nodes.run(self._old if self._stages[name] is Stage.OLD else self._new, name)
 
     def _inject(self, fault: str, victim: str) -> None:
         match fault:
@@ -200,6 +189,14 @@ def check_everything(nodes: Nodes, payers: Payers, customers: Customers, calls: 
         customers.check_all(f"{name} of {nodes.directory.name}", address)
 
 
+def check_followed(nodes: Nodes, standby: Nodes) -> None:
+    def totals_of(cluster: Nodes) -> object:
+        with Client(cluster.addresses, deadline_s=DEADLINE_S, read="local") as client:
+            return client.trial_balance()
+
+    standby.wait(lambda: totals_of(standby) == totals_of(nodes) or None, DEADLINE_S, "the standby lags", pause_s=1)
+
+
 def continue_payments(nodes: Nodes, code: Code, round_number: int) -> None:
     """Capture, void, refund and repeat the payments of the round before, and make those for the next one."""
     results, _ = code.run(nodes.directory, ["go_on", f"{round_number - 1}-"], ["pay_kinds", f"{round_number}-"])
@@ -222,7 +219,7 @@ def faults_until(end_s: float, rng: random.Random, report: UpgradeReport) -> Ite
     """Yield the fault of each round. However short the run, each fault and each kind of change occurs."""
     while True:
         for fault in rng.sample(FAULTS, len(FAULTS)):
-            has_all = report.faults >= len(FAULTS) and report.pins and report.rollbacks
+            has_all = report.faults >= len(FAULTS) and report.rollbacks
             if has_all and time.monotonic() >= end_s:
                 return
             yield fault
@@ -243,6 +240,10 @@ def upgrade_under_faults(folder: Path, minutes: float, report: UpgradeReport) ->
         customers.open(CUSTOMERS)
         old.run(nodes.directory, ["pay_kinds", "0-"], ["pay_bulk"])
         wait_sealed(nodes)
+        wait_backed_up(nodes)
+        standby = running.enter_context(nodes_in(folder / "standby", f'[standby]\nsource = "{target}"\n'))
+        old.run(standby.directory, ["must", f"restore --from {target}"])
+        standby.run(old)
         callers = running.enter_context(CallerProcesses(nodes))
         callers.start("old-callers", old.environment)
         callers.start("new-callers", new.environment)
@@ -251,6 +252,9 @@ def upgrade_under_faults(folder: Path, minutes: float, report: UpgradeReport) ->
         cluster.wait_whole()
         for fault in faults_until(time.monotonic() + 60 * minutes, rng, report):
             customers.change_some(rng)
+            follower = rng.choice(standby.names)
+            standby.stop_node(follower)
+            standby.run(rng.choice([old, new]), follower)
             cluster.change_under(fault)
             payers.wait_for_more(_PAID_BETWEEN_ROUNDS)
             continue_payments(nodes, rng.choice([old, new]), report.faults)
@@ -260,6 +264,7 @@ def upgrade_under_faults(folder: Path, minutes: float, report: UpgradeReport) ->
         calls = callers.calls()
         say("checking every node")
         check_everything(nodes, payers, customers, calls)
+        check_followed(nodes, standby)
         assert any(nodes.directory.glob("*/tables/*.details")), "no node has accounts in a table file"
         new.run(nodes.directory, ["must", f"check --deep --data {rng.choice(nodes.names)}"])
         wait_backed_up(nodes)

@@ -28,7 +28,7 @@ from tests.campaigns.systemd.debian import ROOT, run
 from tests.campaigns.systemd.guide import NODES, host_of
 from tests.campaigns.systemd.machines import Machine, make_ssh
 from tests.hosts import NETWORK, Hosts
-from tests.releases.table import RELEASES
+from tests.releases.table import LAST
 
 DEADLINE_S: Final = 180
 GATEWAYS: Final = ("n1", "n3")
@@ -75,7 +75,7 @@ class Story:
             run("ssh", machine.name, advice)
         do(guide.bootstrap(), self._folder)
         wait_until(lambda: shell(guide.check(), self._site).returncode == 0, "the gateway and the backup work")
-        assert {status["version"] for status in self._statuses()} == {RELEASES[-1].hold}
+        assert {status["version"] for status in self._statuses()} == {LAST.version}
         self._payer.start()
 
     def upgrade(self) -> None:
@@ -93,7 +93,7 @@ class Story:
             do(guide.offer_old_wheel(node, "last/*.whl"), self._folder)
             print(machine.sudo(guide.upgrade(node)))
             self.wait_for_payments()
-        assert {status["version"] for status in self._statuses()} == {RELEASES[-1].hold}
+        assert {status["version"] for status in self._statuses()} == {LAST.version}
 
     def follow_the_pages_after_deploy(self) -> None:
         """The payer uses the token of deploy.md, so the story ends here if a later page revokes that."""
