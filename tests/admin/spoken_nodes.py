@@ -86,4 +86,6 @@ class OneNode(SpokenNode):
     def answer(self, method: str) -> dict[str, Any]:
         if method == "status":
             return super().answer(method)
+        if method == "greet":
+            return {"standing": "live", "cluster_id": self.status.cluster_id}
         return {"index": 0, "leader": None, "members": []}

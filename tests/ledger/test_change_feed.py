@@ -130,7 +130,7 @@ def test_a_loss_from_before_the_upgrade_does_not_wait_for_an_admission():
     old, new = (Site("a").restored(1, "", fork=fork) for fork in (None, LedgerPosition(1, 3)))
     switched, copy = old.restored(1, "", lineage=2), old.restored(1, "", is_copy=True)
 
-    found = [is_admitted(site.epoch, site.ledger, 5) for site in (old, switched, new, copy, old.restored(1, ""))]
+    found = [is_admitted(site.epoch, site.ledger) for site in (old, switched, new, copy, old.restored(1, ""))]
 
     assert found == [None, None, False, False, False]
 
