@@ -1,7 +1,7 @@
-"""Reads and writes transactions, transfers and accounts as JSON Lines, which can express more than a CSV file.
+"""Reads transactions, transfers and accounts as JSON Lines, which can express more than a CSV file.
 
-`raftpay transaction load` reads this format, and `raftpay reconcile` writes it. Each line is an object with a single
-key that names the kind of event, and whose value has the event's fields. For example:
+`raftpay transaction load` reads this format. Each line is an object with a single key that names the kind of event, and
+whose value has the event's fields. For example:
 
     {"transfer": {"id": "t1", "debit_account": "ann", "credit_account": "bob", "amount_minor": 1234}}
 """
@@ -16,7 +16,6 @@ from msgspec import Struct
 
 from raftpay.app.requests import Event as Event
 from raftpay.app.requests import TransactionSettlement, account_of, transaction_of, transfer_of
-from raftpay.app.views import names_of
 from raftpay.errors import ConfigError, Rejected
 from raftpay.ledger import Account, AccountFlag, Condition, Transaction, Transfer, TransferFlag
 
@@ -34,11 +33,6 @@ def _name_of(kind: type[Struct]) -> str:
     event is a "transaction" with the key "posts" or "voids".
     """
     return "ending" if kind is TransactionSettlement else kind.__name__.lower()
-
-
-def line_of(event: Event) -> str:
-    """Encode an event as one line of JSON, without the line break."""
-    return msgspec.json.encode({_name_of(type(event)): _to_json_object(event)}).decode()
 
 
 def event_in(line: str) -> Event:
@@ -69,20 +63,6 @@ _check_keys: Final = json.JSONDecoder(object_pairs_hook=_reject_duplicate_keys).
 
 def _flag_kind(kind: type[Struct]) -> type[AccountFlag | TransferFlag]:
     return AccountFlag if kind is Account else TransferFlag
-
-
-def _to_json_object(event: Struct) -> dict[str, object]:
-    """Convert an event, leg or condition to a dict for JSON. Empty and zero fields are left out."""
-    fields: dict[str, object] = {}
-    for name, value in msgspec.structs.asdict(event).items():
-        if name == "flags" and value:
-            fields[name] = names_of(_flag_kind(type(event)), value)
-        elif name in _ITEM_TYPES and value:
-            fields[name] = [*map(_to_json_object, value)]
-        # These three are kept if they are 0, because a missing key is read as None, which means something else.
-        elif value or (value == 0 and name in ("amount", "balance_min", "balance_max")):
-            fields[_JSON_KEYS.get(name, name)] = value
-    return fields
 
 
 @cache

@@ -9,7 +9,7 @@ back. After that, everything else is brought back, except transfers that may hav
 4. a balancing transfer on any of these accounts, because its amount came from their balances.
 
 For example, the mistake paid bob, and bob then paid carol. The mistake stays undone. Bob's payment is *withheld*: it is
-left to the operator, and the report offers no command for it.
+left to the operator.
 
 `then` is a transfer as the old ledger had it. A finding has None there if only the new ledger has the transfer.
 """
@@ -66,8 +66,8 @@ class MistakeFilter:
         """Raise ConfigError if a --mistake matched nothing. After a typo, the real mistake would be replayed."""
         if self._unseen:
             raise ConfigError(
-                f"--mistake {', '.join(self._unseen)} matches nothing that the restore left out, so no file was "
-                "written. Check the id. If that transfer is in the restored ledger, reverse it or restore to an "
+                f"--mistake {', '.join(self._unseen)} matches nothing that the restore left out. "
+                "Check the id. If that transfer is in the restored ledger, reverse it or restore to an "
                 "earlier point"
             )
 

@@ -1,16 +1,14 @@
 """Rebuilds the requests that made the old ledger's records, so that they can be sent again.
 
 A record differs from its request: for example, the ledger fills in the accounts of a reversal, and stores an adjustment
-as a void. The `as_sent` functions serve the report's files and commands (report.py). `as_opened` and `as_replayed`
-serve `raftpay reconcile --apply` (planner.py). `then` is a record of the old ledger.
+as a void. `then` is a record of the old ledger.
 """
 
 from msgspec.structs import replace
 
-from raftpay.ledger import Account, AccountRecord, Transaction, TransactionRecord, Transfer, TransferRecord
+from raftpay.ledger import Account, AccountRecord, Transfer, TransferRecord
 from raftpay.ledger.flags import ADJUST, IMPORTED, KEEP_REST, LINKED, POST, REVERSAL, VOID
 from raftpay.ledger.system_rows import hold_id
-from raftpay.payment_files.register import FILES
 
 
 def as_sent(record: TransferRecord) -> Transfer:
@@ -27,9 +25,7 @@ def as_sent(record: TransferRecord) -> Transfer:
         record.credit_account,
         amount,
         code=record.code,
-        # A transfer from FILES is a bookkeeping record of `raftpay pay`, and may be LINKED. The report's CSV file
-        # cannot express that flag. `pay` reads each record alone, so it needs no link.
-        flags=0 if record.debit_account == FILES else flags,
+        flags=flags,
         reference=record.reference,
         currency=record.currency,
         # A record may name a continuation of a hold, such as "ID 2". A request may name only "ID".
@@ -38,20 +34,6 @@ def as_sent(record: TransferRecord) -> Transfer:
         metadata=record.metadata or None,
         value_date=record.value_date,
     )
-
-
-def transaction_as_sent(record: TransactionRecord) -> Transaction:
-    """Return the request that would create this transaction record."""
-    legs = []
-    # A request that reverses a transaction has no legs. It only names that transaction.
-    if not record.reverses:
-        for leg in map(as_sent, record.legs):
-            unlinked = replace(leg, flags=leg.flags & ~LINKED)
-            legs.append(_clear_accounts_of_reversal(unlinked))
-    # Send no metadata if a reversal's legs inherited theirs from the reversed transfers, or it would be overwritten.
-    is_inherited = record.reverses and any(leg.metadata != record.metadata for leg in record.legs)
-    metadata = None if is_inherited else record.metadata or None
-    return Transaction(record.id, legs, record.conditions, metadata, record.reverses)
 
 
 def as_opened(then: AccountRecord, *, is_last: bool) -> Account:
@@ -70,8 +52,7 @@ def as_replayed(then: TransferRecord, *, is_linked: bool) -> Transfer:
     `is_linked` links the request to the next one in its chain.
     """
     event = as_sent(then)
-    # `as_sent` clears the flags of the bookkeeping records of `raftpay pay`, but a replay keeps them.
-    flags = (event.flags or then.flags) & ~LINKED
+    flags = event.flags & ~LINKED
     if is_linked:
         flags |= LINKED
     # A void is sent without an amount, so it releases whatever is left, even if an earlier capture does not come back.

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from msgspec.structs import asdict
 
-from raftpay.app.json_lines import event_in, line_of
+from raftpay.app.json_lines import event_in
 from raftpay.app.requests import transfer_of
 from raftpay.app.views import TransferView, transfer_json
 from raftpay.gateway.api.batches import BatchTransfer
@@ -88,7 +88,9 @@ def test_the_command_line_has_an_option_for_each_field():
 
 
 def test_json_lines_keep_every_field():
-    assert event_in(line_of(FULL)) == FULL
+    fields = {"amount_minor": 1234} | {key: value for key, value in AS_JSON.items() if key != "amount"}
+
+    assert event_in(msgspec.json.encode({"transfer": fields}).decode()) == FULL
 
 
 def test_an_http_body_passes_on_every_field():

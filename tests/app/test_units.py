@@ -6,10 +6,7 @@ import pytest
 
 from raftpay import AsyncClient, Rejected
 from raftpay.app import view_cache
-from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger, Transfer
-from raftpay.money.units import setting_of
 from raftpay.protocol import Role
-from raftpay.reconcile.report import ReportFiles, reconcile
 from tests.app.entrances import run
 from tests.cli.payments.commands import answer, open_account, raftpay
 from tests.conftest import own_cluster
@@ -96,28 +93,6 @@ async def test_a_limited_token_reads_units_but_records_none(tmp_path):
             with pytest.raises(Rejected, match="concerns all accounts"):
                 await shop.set_unit("BTC", 8)
             assert await shop.units() == {"USDC": 6}
-
-
-def test_the_files_of_a_lost_payment_pay_the_same_minor_units(client):
-    old, accounts = Ledger(), [Account("mine", "ORE", flags=2, overdraft_limit=1500), Account("vault", "ORE")]
-    old.apply(
-        Command(
-            1,
-            [
-                setting_of("ORE", 3),
-                CreateAccounts(accounts),
-                CreateTransfers([Transfer("lost", "mine", "vault", 1200)]),
-            ],
-        )
-    )
-    client.set_unit("ORE", 3)
-
-    with ReportFiles(Path("lost.csv")) as files:
-        reconcile(old, client, certain_until=99, now_ns=10, files=files)
-    answer("account", "load", "lost.accounts.csv", *files.accounts.options)
-    answer("pay", "lost.csv", *files.payments.options)
-
-    assert client.lookup_accounts(["mine"])[0].available == 300
 
 
 def test_a_contradiction_is_refused_although_the_cluster_answers_late(client, monkeypatch):

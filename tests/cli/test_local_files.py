@@ -42,7 +42,6 @@ def contents(folder):
         "a replacement": ("member replace n1 --with n4", "."),
         "an update": ("init --update .", "."),
         "a cursor": ("tail --no-follow --cursor-file events.cursor", "events.cursor"),
-        "a list of lost payments": ("reconcile --old n1 --csv lost.csv", "lost.csv"),
     },
 )
 def test_a_command_reads_and_changes_nothing_while_another_holds_its_files(site, line, name):
@@ -50,7 +49,6 @@ def test_a_command_reads_and_changes_nothing_while_another_holds_its_files(site,
     for unusable in ("cluster.toml", "kubernetes/site.json"):
         (site / unusable).write_text("half written")
     (site / "events.cursor").touch()
-    (site / "lost.csv").touch()
     before = contents(site)
 
     with locked(site / name, wait_s=0):

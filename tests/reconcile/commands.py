@@ -1,6 +1,5 @@
-"""Prepares a backup for `raftpay reconcile`, runs commands, and reads the files of the report."""
+"""Prepares a backup for `raftpay reconcile`, and runs commands."""
 
-import csv
 from pathlib import Path
 
 from click.testing import CliRunner, Result
@@ -19,14 +18,6 @@ SIZES = WindowSizes()
 
 def raftpay(*words: str) -> Result:
     return CliRunner().invoke(root, list(words))
-
-
-def column(path: Path, name: str) -> list[str]:
-    """Of a file that exists only if there is something in it."""
-    if not path.exists():
-        return []
-    with path.open(newline="") as file:
-        return [row[name] for row in csv.DictReader(file)]
 
 
 def backed_up(tmp_path: Path) -> tuple[str, Path, SavedState]:

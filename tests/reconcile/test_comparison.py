@@ -1,31 +1,25 @@
 """Two ledgers with a common past, compared by `raftpay reconcile` and, in the plainest way, here."""
 
-import csv
-from io import StringIO
 from random import Random
 
 import pytest
 from msgspec.structs import replace
 
-from raftpay.app.json_lines import event_in, line_of
 from raftpay.ledger import (
     TIME_MAX,
     Account,
     AuditEvent,
     Command,
     CreateAccounts,
-    CreateTransactions,
     CreateTransferResult,
     CreateTransfers,
     Operate,
     OperatorAction,
     Transfer,
     TransferFlag,
-    TransferQuery,
     TransferRecord,
 )
 from raftpay.ledger.slices import run_slices
-from raftpay.payment_files.csv_export import PAYMENT_COLUMNS, payment_line
 from raftpay.payment_files.ids import next_id
 from raftpay.payment_files.register import CURRENCY, FILES, RUNS, register_record
 from raftpay.reconcile.comparison import (
@@ -34,9 +28,8 @@ from raftpay.reconcile.comparison import (
     TransferFinding,
     compare_transfers,
 )
-from raftpay.reconcile.requests import as_sent, transaction_as_sent
+from raftpay.reconcile.requests import as_sent
 from tests.ledger.random_commands import SECOND, CommandMaker
-from tests.payment_files.file_reader import read
 from tests.reconcile.told_ledger import Told
 
 
@@ -83,40 +76,6 @@ def test_every_transfer_that_is_missing_or_was_made_again_is_found(seed: int) ->
     assert [finding.record.id for finding in found if finding.fate is TransferFate.AGAIN] == [
         id_ for id_ in changed if id_ in now and content(now[id_]) == content(then[id_])
     ]
-
-
-@pytest.mark.parametrize("seed", range(20))
-def test_the_file_makes_lost_payments_once_whoever_else_sends_them(seed: int) -> None:
-    old, new = histories(seed)
-    lost = [finding.record for finding in compare(old, new) if finding.fate is TransferFate.LOST]
-    lost = [record for record in lost if not record.metadata and not record.transaction_id]
-    file = StringIO(newline="")
-    csv.writer(file).writerows([PAYMENT_COLUMNS, *(payment_line(as_sent(record)) for record in lost)])
-    sheet = read(file.getvalue().encode())
-
-    paid = [event for batch in sheet for event in batch.events if isinstance(event, Transfer)]
-    first = new.results(paid)
-    again = new.results([as_sent(record) for record in lost])
-
-    assert [event.id for event in paid] == [record.id for record in lost]
-    for before, after in zip(first, again, strict=True):
-        assert not before.wire_name.startswith("exists"), before
-        assert (after is CreateTransferResult.EXISTS) == (before is CreateTransferResult.CREATED), (before, after)
-
-
-@pytest.mark.parametrize("seed", range(8))
-def test_the_line_of_a_transaction_is_a_retry_of_it(seed: int) -> None:
-    ledger = histories(seed)[0].ledger
-    ids = {record.transaction_id: None for record in ledger.query_transfers(TransferQuery(limit=2000)).items}
-    made = [record for record in ledger.lookup_transactions(list(ids)) if record is not None]
-    sent = [event_in(line_of(transaction_as_sent(record))) for record in made]
-
-    (answer,) = ledger.apply(Command(ledger.time + 1, [CreateTransactions(sent)]))
-
-    assert made
-    assert [
-        (one, number) for one, number in zip(sent, answer.results, strict=True) if number != CreateTransferResult.EXISTS
-    ] == []
 
 
 def test_what_may_never_have_been_made_is_left_to_a_person() -> None:

@@ -1,7 +1,6 @@
 """After a restore to an earlier point, `reconcile` brings back neither the mistakes nor what depended on them."""
 
 from collections.abc import Sequence
-from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -22,8 +21,7 @@ from raftpay.ledger import (
 )
 from raftpay.reconcile.comparison import TransferFate
 from raftpay.reconcile.mistakes import MistakeFilter
-from raftpay.reconcile.report import ReconcileSummary, ReportFiles, reconcile
-from tests.reconcile.commands import column
+from raftpay.reconcile.report import ReconcileSummary, reconcile
 from tests.reconcile.told_ledger import Told
 
 MISTAKE = Transfer("mistake", "firm", "ann", 1_000)
@@ -42,15 +40,10 @@ def ledgers(lost: Sequence[Transfer]) -> tuple[Told, Told]:
     return old, new
 
 
-def compare(old: Told, new: Told, mistake_filter: MistakeFilter, folder: Path) -> tuple[ReconcileSummary, list[str]]:
-    """Also returns the ids of everything that a file or a command brings back."""
-    with ReportFiles(folder / "lost.csv") as files:
-        found = reconcile(
-            old.ledger, new.ledger, certain_until=TIME_MAX, now_ns=1, files=files, mistake_filter=mistake_filter
-        )
-    decisions = zip(column(files.decisions.path, "id"), column(files.decisions.path, "command"), strict=True)
-    commands = [id_ for id_, command in decisions if command]
-    return found, [*column(files.accounts.path, "id"), *column(files.payments.path, "id"), *commands]
+def compare(old: Told, new: Told, mistake_filter: MistakeFilter) -> tuple[ReconcileSummary, list[str]]:
+    """Also returns the ids of the transfers that come back without a decision."""
+    found = reconcile(old.ledger, new.ledger, certain_until=TIME_MAX, now_ns=1, mistake_filter=mistake_filter)
+    return found, found.transfers[TransferFate.LOST].first
 
 
 @pytest.mark.parametrize(
@@ -77,12 +70,10 @@ def compare(old: Told, new: Told, mistake_filter: MistakeFilter, folder: Path) -
         ),
     ],
 )
-def test_all_comes_back_but_the_mistake_and_what_depended_on_it(
-    tmp_path: Path, lost: list[Transfer], withheld: list[str]
-) -> None:
+def test_all_comes_back_but_the_mistake_and_what_depended_on_it(lost: list[Transfer], withheld: list[str]) -> None:
     old, new = ledgers([*lost, UNRELATED])
 
-    found, brought_back = compare(old, new, MistakeFilter(["mistake"]), tmp_path)
+    found, brought_back = compare(old, new, MistakeFilter(["mistake"]))
 
     assert brought_back == [one.id for one in (*lost, UNRELATED) if one.id not in ("mistake", *withheld)]
     assert (found.transfers[TransferFate.UNDONE].first, found.transfers[TransferFate.DECIDE].first) == (
@@ -91,23 +82,23 @@ def test_all_comes_back_but_the_mistake_and_what_depended_on_it(
     )
 
 
-def test_the_rest_of_a_linked_chain_stays_undone(tmp_path: Path) -> None:
+def test_the_rest_of_a_linked_chain_stays_undone() -> None:
     old, new = ledgers([SPENT])
     chain = [replace(MISTAKE, flags=TransferFlag.LINKED), replace(UNRELATED, id="fee"), UNRELATED]
     old.apply(Command(100, [CreateTransfers(chain)]))
 
-    assert compare(old, new, MistakeFilter(["mistake"]), tmp_path)[1] == ["spent", "unrelated"]
+    assert compare(old, new, MistakeFilter(["mistake"]))[1] == ["spent", "unrelated"]
 
 
-def test_nothing_comes_back_until_the_mistakes_are_named(tmp_path: Path) -> None:
+def test_nothing_comes_back_until_the_mistakes_are_named() -> None:
     old, new = ledgers([MISTAKE, UNRELATED])
     changes = [Operate(OperatorAction.SET_OVERDRAFT_LIMIT, "prepaid", 99), Operate(OperatorAction.FREEZE, "eve")]
     old.apply(Command(100, [CreateAccounts([Account("new", "EUR")]), *changes]))
 
-    found, brought_back = compare(old, new, MistakeFilter([], known=["mistake"]), tmp_path)
+    found, brought_back = compare(old, new, MistakeFilter([], known=["mistake"]))
 
     assert (found.is_good, brought_back) == (False, [])
-    assert column(tmp_path / "lost.decide.csv", "id") == ["eve", "prepaid", "new", "mistake", "unrelated"]
+    assert found.transfers[TransferFate.DECIDE].first == ["mistake", "unrelated"]
 
 
 @pytest.mark.parametrize(
@@ -119,24 +110,22 @@ def test_nothing_comes_back_until_the_mistakes_are_named(tmp_path: Path) -> None
         (MistakeFilter(["mist*"], ["ann"]), ["spent", "unrelated"]),
     ],
 )
-def test_ways_to_name_mistakes(tmp_path: Path, mistake_filter: MistakeFilter, expected: list[str]) -> None:
+def test_ways_to_name_mistakes(mistake_filter: MistakeFilter, expected: list[str]) -> None:
     old, new = ledgers([MISTAKE, replace(MISTAKE, id="mistake-2"), SPENT, UNRELATED])
 
-    assert compare(old, new, mistake_filter, tmp_path)[1] == expected
+    assert compare(old, new, mistake_filter)[1] == expected
 
 
-def test_a_mistyped_id_writes_no_file(tmp_path: Path) -> None:
+def test_a_mistyped_id_is_refused() -> None:
     old, new = ledgers([MISTAKE, UNRELATED])
 
     with pytest.raises(ConfigError, match="mistaek matches nothing"):
-        compare(old, new, MistakeFilter(["mistaek"]), tmp_path)
-
-    assert list(tmp_path.iterdir()) == []
+        compare(old, new, MistakeFilter(["mistaek"]))
 
 
 @pytest.mark.parametrize(("since", "is_good"), [([UNRELATED], True), ([MISTAKE, UNRELATED], False)])
-def test_all_is_well_only_while_the_mistake_stays_undone(tmp_path: Path, since: list[Transfer], is_good: bool) -> None:
+def test_all_is_well_only_while_the_mistake_stays_undone(since: list[Transfer], is_good: bool) -> None:
     old, new = ledgers([MISTAKE, UNRELATED])
     new.apply(Command(100, [CreateTransfers(since)]))
 
-    assert compare(old, new, MistakeFilter(["mistake"]), tmp_path)[0].is_good == is_good
+    assert compare(old, new, MistakeFilter(["mistake"]))[0].is_good == is_good

@@ -29,9 +29,8 @@ from raftpay.ledger.types import ReplaySteps
 from raftpay.reconcile.events import events_since
 from raftpay.reconcile.mistakes import MistakeFilter
 from raftpay.reconcile.replay import PlanSummary, read_spooled_plan, replay_plan, spool_plan, summarize_plan
-from raftpay.reconcile.report import ReportFiles, reconcile
+from raftpay.reconcile.report import reconcile
 from tests.ledger.random_cards import DAY, CardMaker
-from tests.reconcile.commands import column
 from tests.reconcile.parted_ledgers import (
     ACCOUNTS,
     HOLD,
@@ -280,29 +279,3 @@ def test_a_closing_that_a_new_hold_prevents_is_listed():
     (refused,), rest = applied(old, new)
 
     assert (refused.ids[0], "account_not_empty" in refused.why, rest.count) == ("close", True, 1)
-
-
-def test_the_files_have_a_hold_that_was_partly_captured_and_then_released(tmp_path):
-    old, new = over_the_end_of_a_month()
-    dated = {"value_date": date(2028, 2, 1)}
-    send(
-        old,
-        Transfer("more", "bank", "ann", 90, **dated),
-        SMALL,
-        RAISE,
-        PART,
-        RELEASE,
-        replace(SPENT, flags=FORCED, **dated),
-    )
-
-    with ReportFiles(tmp_path / "lost.csv") as files:
-        reconcile(old, new, certain_until=old.time, now_ns=old.time, files=files)
-
-    assert '"value_date":"2028-02-01"' in files.rest.path.read_text()
-    assert [*filter(None, column(files.decisions.path, "command"))] == [
-        "raftpay transfer ann ben 10 --minor --id hold --pending",
-        "raftpay transfer --adjust hold 90 --minor --id raise",
-        "raftpay transfer --post hold 60 --minor --id part --keep-rest",
-        "raftpay transfer --void hold --id release",
-        "raftpay transfer ann bank 1 --minor --id spent --forced --value-date=2028-02-01",
-    ]

@@ -326,7 +326,7 @@ def _notes_after_apply(checks: Sequence[BackupCheck], config: ClusterConfig) -> 
         yield "No backup was compared with the old disks. If there is one, it may have more payments."
     for check in obstacles(checks):
         if check.reach is not BackupReach.ABSENT:
-            command = shlex.join(["raftpay", "reconcile", "--old", check.target, "--no-mistake", "--csv", "lost.csv"])
+            command = shlex.join(["raftpay", "reconcile", "--old", check.target, "--no-mistake"])
             yield f"The backup at {check.target} was ignored. Once the nodes run, `{command}` lists what only it has."
     if not any(check.target == own_target and check.reach is not BackupReach.ABSENT for check in checks):
         yield (
