@@ -47,7 +47,6 @@ class Site:
 
     def pay(self, transfers):
         with Client(self.addresses) as client:
-            client.admit_writes()
             assert client.create_transfers(transfers).are_ok
 
 
@@ -88,6 +87,7 @@ def after_disasters(run_cluster, tmp_path, monkeypatch, check, *lost):
                 if transfers is None:
                     await asyncio.to_thread(check, *sites)
                 else:
+                    await asyncio.to_thread(sites[-1].run, "admit", "--yes")
                     new, old_id = await lose(live, tmp_path / str(number), transfers)
 
     run_scenario(scenario)
@@ -215,6 +215,7 @@ async def test_a_ledger_whose_successor_was_lost_too_gives_no_all_clear(run_clus
             opened = await asyncio.to_thread(Site(second).run, "open", "--yes", f"--replace={first_id:x}")
             assert opened.exit_code == 0, opened.output
             await until(lambda: all(node.replica.machine.epoch.successor for node in first.nodes.values()))
+            await asyncio.to_thread(Site(second).run, "admit", "--yes")
             await asyncio.to_thread(Site(second).pay, LOST[2:])
     async with running(third):
         await third.leader()
