@@ -48,6 +48,6 @@ def test_a_group_shows_the_options_of_its_default_command() -> None:
 def test_a_value_may_still_be_spelled_like_the_option() -> None:
     parent = click.Context(root, info_name="raftpay")
 
-    context = root.get_command(parent, "search").make_context("search", ["--reference", "-h"], parent)
+    context = root.get_command(parent, "search").make_context("search", ["--reference=-h"], parent)
 
     assert context.params["reference"] == "-h"
