@@ -123,6 +123,7 @@ class Peer:
         # The lineages that clients have said they know, and what they are told.
         self.greetings: list[int | None] = []
         self.epoch = EpochInfo()
+        self.greeted: Action = lambda arrival: arrival.answer_with(welcome(self.epoch))
         self.time = 1_000
         self._changed = asyncio.Event()
         self._server: asyncio.Server | None = None
@@ -173,7 +174,7 @@ class Peer:
         if request.method == "greet":
             # No part of the script.
             self.greetings += msgspec.msgpack.decode(request.params)
-            transport.write(encode_response(request.message_id, welcome(self.epoch)))
+            self.greeted(Arrival(request.method, [], request.message_id, transport, self))
             self._changed.set()
             return
         method, _, left_ms = request.method.partition("@")

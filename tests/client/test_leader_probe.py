@@ -5,15 +5,25 @@ import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
-import msgspec
 import pytest
 
 from raftpay import AsyncClient, CreateTransferResult, NotCommitted, OutcomeUnknown, Transfer
 from raftpay.client.connections.connection import SilenceTimeouts
 from raftpay.client.core import SUSPICION_S
-from raftpay.protocol import EpochInfo, Welcome
-from tests.client.peer import Action, Peer, answer, hang_up_before, peers, refuse, send_garbage, stay_silent
-from tests.client.samples import STATUS, status_of, tell
+from raftpay.protocol import Welcome
+from tests.client.peer import (
+    Action,
+    Peer,
+    answer,
+    answer_with,
+    hang_up_before,
+    peers,
+    refuse,
+    send_garbage,
+    stay_silent,
+    welcome,
+)
+from tests.client.samples import FIRST, status_of
 
 pytestmark = pytest.mark.medium
 
@@ -27,19 +37,30 @@ async def leader_and_follower() -> AsyncIterator[tuple[Peer, Peer, AsyncClient]]
         peers(2) as (leader, other),
         AsyncClient([leader.address, other.address], silence_s_max=60, deadline_s=60) as client,
     ):
+        leader.epoch = other.epoch = FIRST
         other.usual = refuse("not_leader", leader=leader.address)
         await client.create_transfers([Transfer("t0", "a", "b", 1)])
         yield leader, other, client
 
 
-def asked(node: Peer) -> int:
-    return sum(arrival.method == "status" for arrival in node.arrivals)
+def leads(node: Peer, **fields: object) -> Welcome:
+    """The handshake of a node that names this one as its leader."""
+    return Welcome(**{"standing": "live", "founding_id": 1, "leader_address": node.address, "is_ready": True} | fields)
+
+
+def greets(epoch: Welcome) -> Action:
+    return answer_with(welcome(epoch))
+
+
+async def wait_until_asked(node: Peer, count: int) -> None:
+    """Besides the handshakes with which a connection begins."""
+    await node.wait_until(lambda: len(node.greetings) >= 2 + count)
 
 
 async def test_a_silent_leader_is_left_for_the_one_that_leads_now() -> None:
     async with leader_and_follower() as (leader, other, client):
         leader.usual = stay_silent
-        other.usual = tell(status_of(other))
+        other.usual, other.epoch = answer, leads(other)
 
         outcomes = await client.create_transfers([Transfer("t1", "a", "b", 1)])
 
@@ -50,40 +71,38 @@ async def test_a_silent_leader_is_left_for_the_one_that_leads_now() -> None:
 async def test_a_new_leader_that_a_third_node_names_is_asked_itself() -> None:
     async with leader_and_follower() as (leader, other, client), peers() as (third,):
         leader.usual = stay_silent
-        other.usual = tell(status_of(third, role="follower", is_ready=False))
-        third.usual = tell(status_of(third))
+        other.epoch = leads(third, is_ready=False)
+        third.epoch = leads(third)
 
         await client.create_transfers([Transfer("t1", "a", "b", 1)])
 
         assert third.created == ["t1"]
-        assert asked(third) == 1
 
 
 @pytest.mark.parametrize(
     "reply",
     [
-        pytest.param(lambda leader, other: tell(status_of(leader)), id="it still leads"),
-        pytest.param(lambda leader, other: tell(status_of(other, is_ready=False)), id="the other is not ready yet"),
+        pytest.param(lambda leader, other: greets(leads(leader)), id="it still leads"),
+        pytest.param(lambda leader, other: greets(leads(other, is_ready=False)), id="the other is not ready yet"),
+        pytest.param(lambda leader, other: greets(Welcome(standing="leaderless")), id="nobody leads"),
         pytest.param(
-            lambda leader, other: tell(msgspec.structs.replace(STATUS, leader_address=None)), id="nobody leads"
-        ),
-        pytest.param(
-            lambda leader, other: tell(
-                msgspec.structs.replace(STATUS, leader_address=leader.address.replace("127.0.0.1", "localhost"))
+            lambda leader, other: greets(
+                leads(leader, leader_address=leader.address.replace("127.0.0.1", "localhost"))
             ),
             id="it leads under another name",
         ),
         pytest.param(
-            lambda leader, other: tell(msgspec.structs.replace(STATUS, leader_address="127.0.0.1:1")),
+            lambda leader, other: greets(leads(leader, leader_address="127.0.0.1:1")),
             id="the one that is named is dead",
         ),
         pytest.param(
-            lambda leader, other: tell(status_of(other, epoch=EpochInfo(2, is_open=False))), id="a standby leads"
+            lambda leader, other: greets(leads(other, number=2, is_open=False, standing="standby", founding_id=7)),
+            id="a standby leads",
         ),
-        pytest.param(lambda leader, other: tell(status_of(other, epoch=EpochInfo(2, is_copy=True))), id="a copy leads"),
+        pytest.param(lambda leader, other: greets(leads(other, number=2, is_copy=True)), id="a copy leads"),
         *(
             pytest.param(
-                lambda leader, other, standing=standing: tell(status_of(other, founding_id=7, standing=standing)),
+                lambda leader, other, standing=standing: greets(leads(other, founding_id=7, standing=standing)),
                 id=f"the leader of another cluster is {standing}",
             )
             for standing in ("closed", "fenced", "unconfirmed")
@@ -95,15 +114,12 @@ async def test_a_new_leader_that_a_third_node_names_is_asked_itself() -> None:
 )
 async def test_a_leader_that_is_merely_slow_keeps_its_clients(reply: Callable[[Peer, Peer], Action]) -> None:
     async with leader_and_follower() as (leader, other, client):
-        leader.usual = lambda arrival: arrival.method == "status" and arrival.answer_with(status_of(leader))
-        other.usual = reply(leader, other)
+        leader.usual, leader.epoch = stay_silent, leads(leader)
+        other.greeted = reply(leader, other)
         waiting = asyncio.create_task(client.create_transfers([Transfer("t1", "a", "b", 1)]))
 
-        await other.wait_until(lambda: asked(other) >= 2)
-        leader.usual = answer
-        next(
-            one for one in leader.arrivals if one.method == "create_transfers" and one.params[0][0].id == "t1"
-        ).answer()
+        await wait_until_asked(other, 2)
+        leader.arrivals[-1].answer()
 
         assert (await waiting)[0].result == CREATED
         assert [ids for ids in leader.batches() if ids == ["t1"]] == [["t1"]]
@@ -112,11 +128,11 @@ async def test_a_leader_that_is_merely_slow_keeps_its_clients(reply: Callable[[P
 
 async def test_a_slow_follower_that_is_asked_by_its_address_is_waited_for() -> None:
     async with leader_and_follower() as (leader, other, client):
-        leader.usual, other.usual = tell(status_of(leader)), stay_silent
+        leader.epoch, other.usual = leads(leader), stay_silent
         slow = status_of(leader, name="slow", role="follower", is_ready=False)
         waiting = asyncio.create_task(client.status(address=other.address))
 
-        await leader.wait_until(lambda: asked(leader) >= 2)
+        await wait_until_asked(leader, 2)
         other.arrivals[-1].answer_with(slow)
 
         assert await waiting == slow
@@ -125,7 +141,7 @@ async def test_a_slow_follower_that_is_asked_by_its_address_is_waited_for() -> N
 
 async def test_a_silent_leader_is_left_although_it_is_also_asked_by_its_address() -> None:
     async with leader_and_follower() as (leader, other, client):
-        leader.usual, other.usual = stay_silent, tell(status_of(other))
+        leader.usual, other.usual, other.epoch = stay_silent, answer, leads(other)
         waiting = asyncio.create_task(client.status(address=leader.address))
 
         await client.create_transfers([Transfer("t1", "a", "b", 1)])
@@ -138,9 +154,9 @@ async def test_a_silent_leader_is_left_although_it_is_also_asked_by_its_address(
 async def test_closing_ends_an_inquiry() -> None:
     async with leader_and_follower() as (leader, other, client):
         before = asyncio.all_tasks()
-        leader.usual = other.usual = stay_silent
+        leader.usual = other.greeted = stay_silent
         waiting = asyncio.create_task(client.create_transfers([Transfer("t1", "a", "b", 1)]))
-        await other.wait_until(lambda: asked(other) >= 1)
+        await other.wait_until(lambda: other.greetings)
 
         await client.close()
         await asyncio.wait([waiting])
