@@ -8,11 +8,15 @@ import pytest
 from raftpay.backup.rebuild import RebuiltLedger, copy_state
 from raftpay.errors import DataDirectoryError, DiskFullError, Rejected
 from raftpay.failover.restore import fill_disks, restore_into, scratch_folder
-from raftpay.ledger import Account, CreateAccounts
+from raftpay.ledger import Access, Account, AuditEvent, CreateAccounts
 from raftpay.raft.configurations import bootstrap_id, encode_members
+from raftpay.raft.log import REGULAR
+from raftpay.replica.failed_entries import events_in
 from raftpay.replica.stored import StoredReplica
+from raftpay.server.writes.requests import build_command, check_single_request
 from raftpay.storage.directory import lock_if_unused, read_identity
 from raftpay.storage.disk import RealDisk, storage_error
+from raftpay.storage.journal import Entry
 from raftpay.storage.marker_files import (
     has_synchronous_origin,
     may_be_standby,
@@ -191,3 +195,13 @@ def test_a_restore_on_a_full_disk_says_to_run_it_again(tmp_path):
 
     with pytest.raises(DiskFullError, match=r"^writing the index: the disk is full [^;]* run this again$"):
         restore_into(CLUSTER, rebuilding(), new_cluster(tmp_path, ""), 0)
+
+
+def test_a_recovery_that_stops_before_a_revocation_keeps_it(node, tmp_path):
+    revocation = AuditEvent("root", "remove_access thief", Access("thief", ""))
+    entry = Entry(99, 1, REGULAR + build_command(1, [check_single_request(revocation)]))
+    state = rebuilt(node, unapplied=tuple(events_in([entry])))
+
+    summary = restore_into(CLUSTER, nullcontext(state), new_cluster(tmp_path, ""), 0)
+
+    assert (summary.revoked, state.ledger.access["thief"].role) == (["thief"], "")

@@ -11,6 +11,7 @@ import pytest
 from raftpay import AsyncClient, Rejected, Transfer
 from raftpay.admin.certificates import make_client_certificate
 from raftpay.backup.repository import open_backups
+from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.config import load
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.protocol import Role
@@ -106,6 +107,22 @@ async def test_a_restore_to_before_a_theft_keeps_the_thief_out(site, target):
         token = await admin.add_access("thief-2", Role.PAYER)
         async with AsyncClient(addresses, certificate=nodes_ca, token=token) as forgiven:
             assert (await forgiven.create_transfer(Transfer("new", "a", "b", 1))).is_ok
+
+
+async def test_going_back_to_a_replaced_ledger_keeps_the_revocations_of_its_successor(site):
+    url = Path("log").absolute().as_uri()
+    backups = open_backups(url, Path("backup.identity"))
+    first_id = backups.history("pay").bootstrap_id
+    await asyncio.to_thread(restore, "log")
+    config = load(Path("cluster.toml"))
+    async with running(Cluster(config, is_bootstrapped=True)) as second:
+        for command in ("open --yes", "access remove honest", f"backup now --to {url}"):
+            await asyncio.to_thread(succeed, *command.split())
+        SuccessorRecord(backups.store, "pay", first_id).claim((await second.leader()).raft.bootstrap_id)
+
+    done = await asyncio.to_thread(restore, "log", f"--founding={first_id:x}", "--dry-run", "--json")
+
+    assert json.loads(done.stdout)["revoked"] == ["honest"]
 
 
 def test_hosts_join_only_with_the_same_revocations(site):
