@@ -21,9 +21,17 @@ PLATFORM: Final = f"{PREFIX}platform"
 FEES: Final = f"{PREFIX}fees"
 MERCHANTS: Final = tuple(f"{PREFIX}merchant:{number}" for number in range(8))
 EMPTY: Final = f"{PREFIX}empty"
+# An overdraft that no run reaches. A token that is limited to PREFIX may not debit accounts that have no limit.
+_AMPLE_OVERDRAFT: Final = 2**62
+
+
+def _overdrawable(id_: str) -> Account:
+    return Account(id_, CURRENCY, flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, overdraft_limit=_AMPLE_OVERDRAFT)
+
+
 # The accounts that the realistic loads (shapes.py and wallet.py) need besides the numbered ones of `account_id`.
 SHAPE_ACCOUNTS: Final = (
-    *(Account(id_, CURRENCY) for id_ in (PLATFORM, FEES, *MERCHANTS)),
+    *map(_overdrawable, (PLATFORM, FEES, *MERCHANTS)),
     Account(EMPTY, CURRENCY, flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS),
 )
 
@@ -34,7 +42,7 @@ def account_id(number: int) -> str:
 
 async def open_accounts(client: AsyncClient, count: int) -> None:
     """Open the numbered accounts 0 to `count` - 1, unless they exist already."""
-    await open_missing(client, [Account(account_id(number), CURRENCY) for number in range(count)])
+    await open_missing(client, [_overdrawable(account_id(number)) for number in range(count)])
 
 
 async def open_missing(client: AsyncClient, accounts: Sequence[Account]) -> None:

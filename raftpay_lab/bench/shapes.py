@@ -141,7 +141,7 @@ def _sale_builder(fee_payer: str) -> Callable[[OrderSource, int], list[Transfer]
 
 
 def _payouts(orders: OrderSource, count: int) -> list[Transfer]:
-    """Build payments from merchants to customers. BALANCING_DEBIT limits each to what the merchant has."""
+    """Build payments from merchants to customers. BALANCING_DEBIT limits each to what the merchant may spend."""
     flag = _F.BALANCING_DEBIT
     return [
         Transfer(id_, merchant, payee, amount, 0, flag, reference)

@@ -23,7 +23,7 @@ CONFIG = parse(render_local(cluster_id=CLUSTER, ports=[(1, 2), (3, 4), (5, 6)]),
 # The holder of a certificate of all roles.
 ROOT = known_client("root", "")
 ACCOUNTS = [
-    Account("shop:till", "EUR"),
+    Account("shop:till", "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, overdraft_limit=10**9),
     Account("bank", "EUR"),
     Account("ann", "EUR"),
     Account("loan", "EUR", flags=AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS),

@@ -58,7 +58,7 @@ cdef class Screening:
         return not event.flags & USES_CREDIT or self._rights.covers(self._command.slice(event.credit_account))
 
     cdef bint _is_transaction_in_scope(self, Transaction *txn) except -1:
-        if not txn.is_usual or self._may_be_reserved(self._command.slice(txn.id)):
+        if not txn.is_usual or txn.reverses.size or self._may_be_reserved(self._command.slice(txn.id)):
             return False
         if not txn.conditions.size:
             return True
@@ -69,7 +69,7 @@ cdef class Screening:
             _read_condition(&parser, &condition)
             if not self._rights.covers(self._command.slice(condition.account_id)):
                 return False
-        return not txn.reverses.size
+        return True
 
     cdef inline bint _may_be_reserved(self, Slice id_) except -1:
         cdef const char *colon = <const char *>memchr(id_.at, c':', id_.size)
@@ -80,7 +80,7 @@ cdef class Screening:
                 return True
         return colon - id_.at == FILE_HASH_LENGTH
 
-    # The checks of targets and of credits that can be undone, like `write_violation`.
+    # The checks of debits, of targets and of credits that can be undone, like `write_violation`.
 
     cdef int _add_doubtful(self, list doubtful, Py_ssize_t first, Py_ssize_t end, int more_flags) except -1:
         cdef Py_ssize_t place
@@ -92,21 +92,38 @@ cdef class Screening:
         return 0
 
     cdef inline bint _passes(self, Event *event, int flags) except -1:
+        cdef Slice debited = self._command.slice(event.debit_account)
         cdef Slice credited = self._command.slice(event.credit_account)
         cdef Row target
         if not event.is_usual:
             return False
         if not event.target_id.size:
+            if not self._has_limit(self._rules._names.row_of(event.debit_fingerprint, debited)):
+                return False
             if not flags & (LINKED | PENDING) or self._rights.covers(credited):
                 return True
             return self._takes_any_credit(self._rules._names.row_of(event.credit_fingerprint, credited))
-        if not self._rules._find_target(event.target_fingerprint, self._command.slice(event.target_id), &target, True):
+        # Such a leg may come from `post_transaction`. Only then is more than the outline of its target needed.
+        cdef bint may_end_whole = self._command._transaction_count and flags & (POST | VOID) and event.amount == NO_AMOUNT
+        cdef Slice target_id = self._command.slice(event.target_id)
+        if not self._rules._find_target(event.target_fingerprint, target_id, &target, not may_end_whole):
             return False
         if target.flags == NOTE or not self._rights.may_target(flags, &target):
             return False
+        if flags & REVERSAL and not self._has_limit(target.credit):
+            return False
+        if flags & ADJUST and self._rights.owns(target.debit) and not self._has_limit(target.debit):
+            return False
+        if may_end_whole and target.transaction_id.size:
+            return False  # Python checks whether that transaction has holds that the caller cannot see.
         if flags & REVERSAL and flags & LINKED:
             return self._rights.owns(target.debit) or self._takes_any_credit(target.debit)
         return True
+
+    cdef inline bint _has_limit(self, int32_t account) except -1:
+        """Return whether the account exists, and its debits must not exceed its credits."""
+        cdef array guards = self._rules._accounts.guards
+        return account >= 0 and guards.data.as_uchars[account] & LIMITS_DEBITS != 0
 
     cdef inline bint _takes_any_credit(self, int32_t account) except -1:
         """Return whether the account exists, and its credits may exceed its debits."""

@@ -9,13 +9,13 @@ Compiled code screens a request first (`screened`), and these checks run only on
 approve. A transfer's *target* is the hold that it posts or voids, or the payment that it reverses.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from raftpay.config import KIB
-from raftpay.ledger import Ledger, TransactionRecord, Transfer, TransferRecord
-from raftpay.ledger.flags import MAKER_ONLY, PENDING, VOID
+from raftpay.ledger import Ledger, Transfer, TransferRecord
+from raftpay.ledger.flags import LIMITS_DEBITS, MAKER_ONLY, PENDING, VOID
 from raftpay.ledger.rules.permissions import is_in_prefix, may_target
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import CALLERS_VERSION
@@ -24,9 +24,10 @@ from raftpay.server.rpc.calls import FORBIDDEN
 from raftpay.server.writes.account_scope import (
     RESERVED_WORDS,
     TransferVisibility,
-    reversed_on_conditions,
+    is_visible_to,
     scope_refusal,
     transfers_in,
+    whole_actions,
 )
 from raftpay.server.writes.ownership_marks import foreign_hold
 from raftpay.server.writes.requests import CheckedRequest
@@ -44,15 +45,12 @@ def write_violation(ledger: Ledger, request: CheckedRequest, caller_name: str, p
 
     This generator may read the disk, and yields between the steps of a large request.
     """
-    is_wholly_unchecked = request.unchecked_positions is None
-    if is_wholly_unchecked:
-        events = transfers_in(request)
-    elif request.unchecked_positions:
-        transfers = transfers_in(request)
-        events = [transfers[position] for position in request.unchecked_positions]
-    else:
-        events = []  # Compiled code has approved all of them.
-    is_much_work = request.size_bytes > 64 * KIB and request.unchecked_positions != []
+    if request.unchecked_positions == []:
+        return ""  # Compiled code has approved all of them.
+    events = transfers_in(request)
+    if request.unchecked_positions is not None:
+        events = [events[position] for position in request.unchecked_positions]
+    is_much_work = request.size_bytes > 64 * KIB
 
     def let_others_run() -> Slices[None]:
         if is_much_work:
@@ -63,38 +61,71 @@ def write_violation(ledger: Ledger, request: CheckedRequest, caller_name: str, p
     named_ids = {id_: None for event in events for id_ in (event.id, event.target_id) if id_}
     records = yield from ledger.queries.lookup_transfers(list(named_ids), with_metadata=False)
     yield from let_others_run()
-    visibility = TransferVisibility(prefix, events, {record.id: record for record in records if record is not None})
+    known = {record.id: record for record in records if record is not None}
+    visibility = TransferVisibility(prefix, events, known)
     # By trying credits and undoing them, a caller could find out the balance of another's account that limits credits.
     credited = visibility.reversibly_credited()
     yield from let_others_run()
-    if is_wholly_unchecked:  # Compiled code approves no part of a request that has a conditional reversal.
-        credited += yield from _conditionally_refunded(ledger, request, prefix)
+    debited = visibility.debited()
+    yield from let_others_run()
+    checked_ids = set[str]()
+    for action in whole_actions(request):
         yield from let_others_run()
+        original_id = action.reverses or _transaction_id_of(action.hold_ids, known, prefix)
+        if not original_id or (original_id in checked_ids and not action.reverses):
+            continue
+        if (yield from ledger.queries.taken_among([action.id])):
+            continue  # This is a retry, which changes nothing and must get its result.
+        checked_ids.add(original_id)
+        (original,) = yield from ledger.queries.lookup_transactions([original_id])
+        legs = original.legs if original else []
+        if complaint := _hidden_hold_violation(legs, prefix):
+            return complaint
+        if action.reverses:
+            # A reversal sends these legs back. Legs that place or void a hold have moved no money.
+            paid = [leg for leg in legs if not leg.flags & (PENDING | VOID) and is_visible_to(leg, prefix)]
+            debited += [leg.credit_account for leg in paid if is_in_prefix(leg.credit_account, prefix)]
+            if action.has_conditions:  # A failed condition undoes the credits.
+                credited += [leg.debit_account for leg in paid if not is_in_prefix(leg.debit_account, prefix)]
     accounts = ((id_, ledger.queries.flags_of(id_)) for id_ in dict.fromkeys(credited))
     if complaint := visibility.complaint_about_credits(accounts):
         return complaint
-    return (yield from _target_violation(ledger, caller_name, visibility.targets(), prefix))
+    complaint = yield from _target_violation(ledger, caller_name, visibility.targets(), prefix)
+    return complaint or _debit_violation(ledger, debited)
 
 
-def _conditionally_refunded(ledger: Ledger, request: CheckedRequest, prefix: str) -> Slices[list[str]]:
-    """Return other callers' accounts that the request's conditional reversals would credit.
+def _transaction_id_of(hold_ids: Sequence[str], known: Mapping[str, TransferRecord], prefix: str) -> str:
+    """Return the id of the transaction that has placed all these holds, or "" if there is none or one is hidden."""
+    holds = map(known.get, hold_ids)
+    transaction_ids = {hold.transaction_id if hold and is_visible_to(hold, prefix) else "" for hold in holds}
+    return transaction_ids.pop() if len(transaction_ids) == 1 else ""
 
-    A failed condition undoes such a credit, so it could be used to find out the account's balance.
-    """
 
-    def payers(record: TransactionRecord) -> list[str]:
-        # A reversal pays these accounts back. Legs that place or void a hold have moved no money.
-        return [leg.debit_account for leg in record.legs if not leg.flags & (PENDING | VOID)]
+def _hidden_hold_violation(legs: Sequence[TransferRecord], prefix: str) -> str:
+    """Return why a limited caller may not post, void or reverse the transaction with these legs, or "" if it may."""
+    hidden = [leg for leg in legs if not is_visible_to(leg, prefix)]
+    # If all legs are hidden, the ledger answers that there is no such transaction.
+    if len(hidden) == len(legs) or not any(leg.flags & PENDING for leg in hidden):
+        return ""
+    return (
+        f"the transaction {legs[0].transaction_id!r} also has a hold between other accounts, so only a payer for all "
+        "accounts can post, void or reverse it. To capture, void or refund one of your legs, send a single transfer "
+        "that names that leg"
+    )
 
-    credited: list[str] = []
-    for reversal_id, original_id in reversed_on_conditions(request):
-        reversal_payers, original_payers = yield from ledger.queries.map_transactions(
-            (reversal_id, original_id), prefix, payers
-        )
-        is_retry = reversal_payers is not None
-        if original_payers and not is_retry:
-            credited += original_payers
-    return [account_id for account_id in credited if not is_in_prefix(account_id, prefix)]
+
+def _debit_violation(ledger: Ledger, account_ids: Iterable[str]) -> str:
+    """Return why a limited caller may not debit one of these accounts of its own, or "" if it may debit all."""
+    for account_id in dict.fromkeys(account_ids):
+        # A missing account is refused too, because it could be opened without a limit before this write is applied.
+        if not ledger.queries.has_account(account_id):
+            return f"there is no account {account_id!r} to debit. Correct the id or open the account, and send it again"
+        if not ledger.queries.flags_of(account_id) & LIMITS_DEBITS:
+            return (
+                f"{account_id!r} has no overdraft limit, so a debit could create money. Use an account that was opened "
+                "with --no-overdraft or --overdraft-limit, or send it with a token for all accounts"
+            )
+    return ""
 
 
 def _target_violation(

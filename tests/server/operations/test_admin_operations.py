@@ -258,7 +258,7 @@ IDS = ("shop:till", "shop:safe", "bank:a")
 async def test_a_role_may_be_limited_to_accounts_of_a_prefix(tmp_path: Path) -> None:
     async with running(tmp_path) as (cluster, admin, tls):
         addresses = cluster.config.client_addresses
-        await admin.create_accounts([Account(name, "EUR") for name in IDS])
+        await admin.create_accounts([Account(name, "EUR", flags=LIMITED * (name == "shop:till")) for name in IDS])
         await admin.create_transfer(Transfer("foreign", "bank:a", "shop:till", 9))
         await admin.create_transfer(Transfer("other", "a", "b", 9))
         token = await admin.add_access("shop", Role.PAYER, accounts="shop:")

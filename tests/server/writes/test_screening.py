@@ -49,6 +49,7 @@ HEX = "0123456789abcdef" * 2
 RESERVED_IDS = (
     *(f"{word}:{HEX[:24]}" for word in ("file", "name", "run", "through", "done", "ids", "again", "like:12")),
     f"{HEX}:1:2",
+    f"file:{HEX[:12]}:successor",
     f"iso:bank:{HEX[:16]}",
     f"iso:bank:{HEX[:16]}:done",
     f"{MARK_PREFIX}1",
@@ -89,6 +90,8 @@ class World:
         self.counts = Counter[str]()
         capped = AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
         accounts = [Account(id_, "EUR", flags=capped * id_.endswith("loan")) for id_ in (*OWN, *OTHERS)]
+        limited = {"flags": AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, "overdraft_limit": 10**9}
+        accounts = [replace(one, **limited) if one.id in ("shop:a", "shop:b", "sun") else one for one in accounts]
         debts = [Transfer(f"debt-{id_}", id_, "bank", 10**9) for id_ in ("loan", "shop:loan")]
         self.apply(CreateAccounts(accounts), CreateTransfers(debts), version=3)
         for name, prefix in PREFIXES.items():
@@ -114,8 +117,11 @@ class World:
                 (self.holds if event.flags & F.PENDING else self.payments).append(event.id)
         if version > 3:
             whole = Transaction(self.new_id(), [Transfer("", self.dice.choice(OTHERS), "shop:a", 5)])
-            self.apply(CreateTransactions([whole], name))
-            self.wholes.append(whole.id)
+            pairs = (self.dice.choice(OWN), "bank"), ("bank", self.dice.choice(("sun", "shop:a")))
+            held = Transaction(self.new_id(), [Transfer.hold("", *pair, 5, timeout_s=0) for pair in pairs])
+            self.apply(CreateTransactions([whole, held], name))
+            self.wholes += [whole.id, held.id]
+            self.holds += [f"{held.id}/0"] * 3
 
     def new_id(self) -> str:
         self.count += 1
@@ -136,6 +142,7 @@ class World:
             {"target_id": dice.choice(("", "t5 1", *self.wholes))},
             {"flags": event.flags ^ 1 << dice.randrange(18)},
             {"flags": event.flags | dice.choice((F.CLOSING_CREDIT, F.BALANCING_CREDIT, F.IMPORTED))},
+            {"amount": dice.choice((0, 9))},
             {"debit_account": dice.choice(OTHERS + ODD_ACCOUNTS)},
             {"credit_account": dice.choice(ODD_ACCOUNTS)},
         )
@@ -181,7 +188,7 @@ def test_generated_and_damaged_requests_get_the_same_verdicts(seed: int) -> None
         world.compare(Operations.create_transactions if is_whole else Operations.create_transfers, bytes(encoded), name)
 
     assert world.ledger.boundaries[0].number == 2
-    assert world.counts.pop("compiled passed") > 200
+    assert world.counts.pop("compiled passed") > 150
     assert sorted(world.counts) == ["Python passed", "Python refused", "partly passed", "partly refused"]
 
 
@@ -211,7 +218,8 @@ def test_every_word_that_begins_a_reserved_id_is_left_to_python() -> None:
     patterns = (*words, account_scope._ISO_MESSAGE_ID.pattern, MARK_PREFIX)
 
     assert {pattern.partition(":")[0].encode() for pattern in patterns} == set(RESERVED_WORDS)
-    assert account_scope._PAY_COMMAND_ID.pattern.partition(")")[2] == r":[0-9a-f]{24}|[0-9a-f]{32}:\d+:\d+$"
+    rest = account_scope._PAY_COMMAND_ID.pattern.partition(")")[2]
+    assert rest == r":[0-9a-f]{24}|file:[0-9a-f]{12}:successor$|[0-9a-f]{32}:\d+:\d+$"
 
 
 def test_receipts_hide_the_same_balances() -> None:
