@@ -29,7 +29,7 @@ class Ledger:
         return AsyncClient(self.cluster.config.client_addresses, certificate=self.tls / "any", token=token)
 
     async def limited(self, name: str, prefix: str = "shop:") -> AsyncClient:
-        return await self.bearer(await self.admin.add_access(name, Role.PAYER, accounts=prefix))
+        return await self.bearer(await self.admin.add_access(name, Role.PAYER, accounts=prefix, extra=["backdate"]))
 
 
 @asynccontextmanager

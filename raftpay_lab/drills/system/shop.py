@@ -62,7 +62,7 @@ CURRENCY: Final = "EUR"
 SHOP: Final = "shop"
 # The name of the shop's second token, which may force transfers beyond an account's limit.
 DISPUTES: Final = "disputes"
-# An operator opens these three accounts, which may be overdrawn without limit.
+# An operator opens these three accounts, with an overdraft that no drill reaches.
 FLOAT: Final = "shop:float"
 FEES: Final = "shop:fees"
 SUPPLIER: Final = "supplier"

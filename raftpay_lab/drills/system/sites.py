@@ -296,9 +296,10 @@ class DrillSites:
         primary.cluster.start()
         primary.cluster.wait_ready(timeout_s=SITE_TIMEOUT_S)
         accounts = self.root / "accounts.csv"
-        accounts.write_text("id,currency\n" + "".join(f"{name},{CURRENCY}\n" for name in (FLOAT, FEES, SUPPLIER)))
+        lines = (f"{name},{CURRENCY},1000000000000.00\n" for name in (FLOAT, FEES, SUPPLIER))
+        accounts.write_text("id,currency,overdraft_limit\n" + "".join(lines))
         primary.run("account load", accounts)
-        token = self.grant(SHOP, "--role=payer", f"--accounts={SHOP}:")
+        token = self.grant(SHOP, "--role=payer", f"--accounts={SHOP}:", "--with=backdate")
         # The automatic-recovery drills also make bulk payments. Limit the relay to the shop, so they send no webhooks.
         self.grant("relay", "--role=reader", "--with=relay", *([f"--accounts={SHOP}:"] if times else []))
         self.start_programs(primary)

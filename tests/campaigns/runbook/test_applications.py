@@ -78,7 +78,7 @@ def test_the_outbox_the_receiver_and_an_import_get_over_a_loss(make_site, caplog
     site = make_site()
     receiver, acts = serve_the_guides_receiver(site.receiver)
     site.found()
-    run("raftpay access add mover --role payer --accounts old: --output tls/mover.token")
+    run("raftpay access add mover --role payer --accounts old: --with backdate --output tls/mover.token")
     shop = {}
     exec("".join(blocks(OUTBOX_PAGE, "python")), shop)
     repeat_paid_rows, delete_lineage = blocks(OUTBOX_PAGE, "py")

@@ -26,12 +26,14 @@ async def test_access_is_given_used_revoked_and_on_record(in_process_nodes, tmp_
             options = ("--config", str(cluster.config.path), "--certificate", str(tls / certificate))
             return await asyncio.to_thread(raftpay, *words, *options)
 
-        added = await run("access", "add", "shop", "--role", "payer", "--accounts", "a")
+        added = await run("access", "add", "shop", "--role", "payer", "--accounts", "a", "--with", "metadata")
+        await run("account", "create", "a1", "EUR", "--overdraft-limit", "9.00")
         (tls / "shop.token").write_text(added.stdout)
-        paid = await run("transfer", "create", "a", "b", "1.00", "--id", "t1", certificate="shop.token")
+        free = await run("transfer", "create", "a", "b", "1.00", "--id", "t1", certificate="shop.token")
+        paid = await run("transfer", "create", "a1", "b", "1.00", "--id", "t1", certificate="shop.token")
         refused = await run("transfer", "create", "b", "a", "1.00", certificate="shop.token")
         named = await run("transfer", "create", "b", "a", "1.00", "--id", "t2", certificate="shop.token")
-        await run("transfer", "a", "b", "1.00", "--pending", "--id", "hold", certificate="shop.token")
+        await run("transfer", "a1", "b", "1.00", "--pending", "--id", "hold", certificate="shop.token")
         posts = [await run("transfer", "--post", "hold", "--id", "p", certificate="shop.token") for _ in range(2)]
         again = await run("access", "add", "shop", "--role", "payer")
         empty = await run("access", "add", "wide", "--role", "payer", "--accounts", "")
@@ -54,6 +56,7 @@ async def test_access_is_given_used_revoked_and_on_record(in_process_nodes, tmp_
 
         assert (added.exit_code, paid.exit_code) == (ExitCode.OK, ExitCode.OK), paid.output
         assert "shop may use only accounts a…: lookup_accounts uses 'b'" in refused.stderr
+        assert "'a' has no overdraft limit" in free.stderr
         assert "name_taken" in again.stderr
         assert again.stdout == empty.stdout == taken.stdout == ""
         assert empty.exit_code == kept.exit_code == ExitCode.USAGE
@@ -79,7 +82,7 @@ async def test_access_is_given_used_revoked_and_on_record(in_process_nodes, tmp_
         assert [(event["by"], event["act"]) for event in json.loads(audit.stdout)["acts"]] == [
             ("operator", "remove_access shpo"),
             ("operator", "remove_access shop"),
-            ("operator", "add_access shop payer a"),
+            ("operator", "add_access shop payer a without backdate"),
         ]
 
 
