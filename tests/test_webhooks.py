@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import asdict, replace
 from standardwebhooks import Webhook
 
-from raftpay import Account, AccountFlag, Loss, OperatorAction, Transaction, Transfer
+from raftpay import Account, AccountFlag, Loss, OperatorAction, Transaction, Transfer, TransferFlag
 from raftpay.errors import ConfigError
 from raftpay.relay.events import RelayEvent
 from raftpay.testing import webhook_request
@@ -38,6 +38,7 @@ def test_every_kind_of_event_arrives_as_the_client_reads_it(raftpay_memory):
     assert client.capture("c", "h", 4, keep_rest=True)
     assert client.create_transaction(Transaction("x", [Transfer.refund("", "c"), Transfer("", "a", "b", 1)]))
     assert client.hold("h2", "a", "b", 10, timeout_s=1)
+    assert client.create_transfer(Transfer("less", "", "", 5, flags=TransferFlag.ADJUST, target_id="h2"))
     assert client.void("v", "h2")
     client.advance(1)
     for action in OperatorAction:
@@ -46,7 +47,7 @@ def test_every_kind_of_event_arrives_as_the_client_reads_it(raftpay_memory):
     client.set_unit("USDC", 6)
     changes = list(client.changes(follow=False))
 
-    assert len({change.kind for change in changes}) == 13
+    assert len({change.kind for change in changes}) == 15
     for change in changes:
         (event,) = verify(*webhook_request(change, SECRET), SECRET)
         expected = without_transfer_ids(change)

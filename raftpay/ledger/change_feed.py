@@ -26,14 +26,19 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from raftpay.ledger.days import date_of
 from raftpay.ledger.fields import decode_metadata
+from raftpay.ledger.flags import CONTINUING
 from raftpay.ledger.records import BalanceRecord, Change, ChangePage, Loss, TransferRecord
 
 _CURSOR: Final = re.compile(r"[0-9a-f]{1,16}-(?P<row>[0-9]{1,19})-(?P<account>[0-9]{1,19})(@[0-9]{1,19})?")
 # An account has four balances: its debits and its credits, each pending and posted.
 _BALANCE_FIELDS: Final = 4
+# An adjustment is stored as a void, and the rest of a changed hold as a new hold. This maps the kinds of those rows to
+# the kinds of their events.
+CHANGED_HOLD_KINDS: Final = {"hold.voided": "hold.adjusted", "hold.placed": "hold.continued"}
 
 
 class LedgerPosition(NamedTuple):
@@ -190,7 +195,11 @@ class TransferColumns(Struct, frozen=True, omit_defaults=True):
 
 
 class PackedPage(ChangePage, frozen=True):
-    """A ChangePage that holds some of its events in `columns`. `unpacked` merges them back into `items`."""
+    """A ChangePage that holds some of its events in `columns`. `unpacked` merges them back into `items`.
+
+    The events have the kinds of their rows, and `unpacked` applies CHANGED_HOLD_KINDS. So a reader gets the same kinds
+    from every node, whichever release that runs.
+    """
 
     columns: list[TransferColumns] = field(default_factory=list)
 
@@ -200,4 +209,7 @@ class PackedPage(ChangePage, frozen=True):
             items += part.changes()
         if self.items and self.columns:
             items.sort(key=attrgetter("sequence"))
+        for place, change in enumerate(items):
+            if change.kind in CHANGED_HOLD_KINDS and change.transfer and change.transfer.flags & CONTINUING:
+                items[place] = replace(change, kind=CHANGED_HOLD_KINDS[change.kind])
         return ChangePage(items, self.cursor, self.is_end, self.losses, self.is_copy)

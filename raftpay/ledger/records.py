@@ -53,7 +53,8 @@ def spendable(balance: int, debits_pending: int, overdraft_limit: int) -> int:
 class AccountRecord(Struct, frozen=True):
     """The current state of an account. Amounts are in minor units, and created_at is in nanoseconds since the epoch.
 
-    overdraft_limit: the current limit, which an operator may have changed since the account was opened.
+    overdraft_limit: the current limit, which an operator may have changed since the account was opened. An account
+    without DEBITS_MUST_NOT_EXCEED_CREDITS has no limit. It has 0 here, and null in JSON.
     by: the caller who opened the account, named as in TransferRecord.
     """
 
@@ -270,7 +271,8 @@ class Change(Struct, frozen=True, omit_defaults=True, gc=False):
         `account.limit_set`, `account.metadata_set`: also the new `overdraft_limit`, or all of its new `metadata`.
         `transfer.made`, `transfer.reversed`, `hold.placed`, `hold.posted`, `hold.voided`: the new `transfer`.
         `hold.expired`: `transfer` is the hold.
-        A hold that continues after a post or an ADJUST (`hold.voided`) is placed again by the next event.
+        `hold.adjusted`: `transfer` is the ADJUST. It releases what the hold had reserved, and `hold.continued` follows.
+        `hold.continued`: `transfer` reserves the rest of a hold after an adjustment or a partial capture.
         `transaction.made`: the `transaction`. It moves nothing itself: its legs are the events just before it.
         `admin.acted`: `act` is the sentence that `raftpay audit` shows.
     time: nanoseconds since the epoch. Imported events have their own times, so order events by `sequence`.
@@ -342,7 +344,8 @@ class ChangePage(Struct, frozen=True, omit_defaults=True):
 class AccountQuery(Struct, frozen=True, forbid_unknown_fields=True):
     """Asks for the transfers of one account, or for its balances after each of them.
 
-    time_from, time_to: datetimes with a time zone, or nanoseconds since the epoch. Both are inclusive.
+    time_from, time_to: datetimes with a time zone, or nanoseconds since the epoch. The period ends just before a
+    datetime as `time_to`, so that adjacent periods do not overlap. A number is the last nanosecond that is included.
     limit: items per page, 1 to 8,190.
     """
 

@@ -219,6 +219,11 @@ class Story:
         names = [*ASKED, "nobody", "", "ü"] * dice.choice((1, 2))
         assert self._compare("accounts", node.quick.accounts(names), node.kept.lookup_accounts(names))
 
+    def _has_changed_hold(self, records):
+        hold_ids = {one.hold_id for one in records if getattr(one, "pending_status", "")}
+        steps = (one for one in self.made if one.flags & (KEEP_REST | ADJUST) and one.target_id in hold_ids)
+        return any(self.node.kept.lookup_transfers([one.id for one in steps]))
+
     def compare_pages(self, count):
         dice, node = self.dice, self.node
         for _ in range(count):
@@ -237,7 +242,8 @@ class Story:
                 right = (node.kept.account_balances if with_balances else node.kept.account_transfers)(query)
                 quick = node.quick.account_page(query, with_balances=with_balances)
                 # A filter that few rows pass can use up the attempts.
-                assert self._compare("page", quick, right) or node.quick.waits == ATTEMPTS_MAX, query
+                is_quick = self._compare("page", quick, right)
+                assert is_quick or node.quick.waits == ATTEMPTS_MAX or self._has_changed_hold(right.items), query
                 self.seen.update(("total", True) for one in right.items if getattr(one, "hold_total", 0))
                 if not (query := structs.replace(query, cursor=right.cursor)).cursor:
                     break
@@ -334,6 +340,29 @@ def test_a_changed_hold_is_left_to_python(node):
         node.apply(CreateTransfers([hold, end]))
 
         assert (node.quick.transfers([hold.id], "") is None) == (flags != VOID)
+
+
+@pytest.mark.parametrize("newest_first", [False, True])
+@pytest.mark.parametrize("is_ended", [False, True])
+def test_the_old_rows_of_a_changed_hold_are_listed_with_its_current_status(node, is_ended, newest_first):
+    node.apply(CreateAccounts([Account(name, "EUR") for name in "abcd"]))
+    steps = [Transfer(f"s{flags}", "", "", 5, flags=flags, target_id="h") for flags in (POST | KEEP_REST, ADJUST)]
+    node.apply(CreateTransfers([Transfer("h", "a", "b", 7, flags=PENDING), *steps]))
+    if is_ended:
+        node.apply(CreateTransfers([Transfer.capture("end", "h")]))
+    query = AccountQuery("a", newest_first=newest_first)
+
+    for turn in range(2):
+        reply = node.quick.account_page(query, with_balances=False)
+        reply = reply or node.ledger.queries.account_reply(query, with_balances=False)
+        statuses = [row["pending_status"] for row in msgpack.decode(encoded(reply))["items"] if row["flags"] & PENDING]
+        assert statuses == ["posted" if is_ended else "pending"] * 3
+        assert (node.ledger.tables.transfers.firsts[0] > 2**32 - 90) == bool(turn)
+        for number in range(100):
+            node.apply(CreateTransfers([Transfer(f"t{turn}-{number}", "c", "d", 1)]))
+            if number == 80:
+                node.seal()
+        node.open_files()
 
 
 def old_replies(story):

@@ -212,10 +212,16 @@ class ModelState:
             hold_total=self.totals.get(transfer_id, 0),
         )
 
+    def listed(self, transfer_id: str) -> TransferRecord:
+        record = self.row(transfer_id)
+        if not record.flags & PENDING:
+            return record
+        return structs.replace(record, pending_status=self.ended.get(self.newest(record.hold_id).id, "pending"))
+
     def account_transfers(self, query: AccountQuery) -> list[TransferRecord]:
         sides = {"debit": ["debit_account"], "credit": ["credit_account"], "": ["debit_account", "credit_account"]}
         found = [
-            self.row(t.id)
+            self.listed(t.id)
             for t in self.transfers.values()
             if query.account_id in [getattr(t, side) for side in sides[query.direction]]
             and query.time_from <= t.timestamp <= query.time_to
@@ -233,7 +239,7 @@ class ModelState:
 
     def query_transfers(self, query: TransferQuery) -> list[TransferRecord]:
         found = [
-            self.row(t.id)
+            self.listed(t.id)
             for t in self.transfers.values()
             if query.reference in (None, t.reference)
             and query.code in (None, t.code)

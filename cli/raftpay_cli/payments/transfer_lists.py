@@ -241,7 +241,7 @@ def search(
 
 
 def _with_current_holds(client: Client, records: list[TransferRecord]) -> list[TransferRecord]:
-    """Replace each hold in the search results by its current state, so that an adjusted hold does not look voided."""
+    """Replace the rows of each hold by one record with its captured and remaining amounts, which only a lookup has."""
     hold_ids = {record.hold_id for record in records if record.pending_status}
     holds = {hold.id: hold for hold in client.lookup_transfers(list(hold_ids)) if hold is not None}
     # Several rows of one hold become one result.

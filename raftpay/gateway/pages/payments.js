@@ -23,7 +23,7 @@ function kindOf(one) {
   return Object.entries(kinds).find(([flag]) => has(one, flag))?.[1] ?? "transfer";
 }
 
-// Only a lookup by id tells what became of a hold.
+// Only a lookup by id tells how much of a hold was captured.
 async function withWholeHolds(items) {
   const shown = items.filter((one) => !isSuccessor(one));
   const ids = shown.filter((one) => has(one, "pending") && one.captured == null).map((one) => ["id", one.id]);

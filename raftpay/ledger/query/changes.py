@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from raftpay.ledger.audit import AuditRecord, try_stored_subject
-from raftpay.ledger.change_feed import LedgerPosition, Lineages, PackedPage, TransferColumns
+from raftpay.ledger.change_feed import CHANGED_HOLD_KINDS, LedgerPosition, Lineages, PackedPage, TransferColumns
 from raftpay.ledger.fields import decode_metadata
 from raftpay.ledger.flags import (
     EXPIRY,
@@ -87,6 +87,7 @@ CHANGE_KINDS: Final = (
     "account.opened",
     *_NOTE_KINDS.values(),
     *(kind for kind, _ in _KINDS.values()),
+    *CHANGED_HOLD_KINDS.values(),
     "transaction.made",
     "admin.acted",
 )

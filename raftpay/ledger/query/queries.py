@@ -540,9 +540,9 @@ class Queries:
         return transfers.first_number if row is None else row.ledger_row.row + 1
 
     def _records(self, rows: Sequence[LedgerRow]) -> Slices[list[TransferRecord]]:
-        """Return the records of these rows, with the current status of each row that is a hold."""
+        """Return the records of these rows, in which each row of a hold has that hold's current status."""
         holds = [row for row in rows if row.flags & PENDING]
-        statuses = iter((yield from self._history.statuses(holds)) if holds else ())
+        statuses = iter((yield from self._status.statuses(holds)) if holds else ())
         return [self.record_of(row, STATUS_NAMES[next(statuses)] if row.flags & PENDING else "") for row in rows]
 
     def _lookup_record(self, row: LedgerRow) -> TransferRecord:

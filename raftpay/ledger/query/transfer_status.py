@@ -26,8 +26,8 @@ from raftpay.ledger.reports import RELATED_MAX
 from raftpay.ledger.row import LedgerRow, RowColumns
 from raftpay.ledger.sealed_history import RowQuery
 from raftpay.ledger.slices import Slices
-from raftpay.ledger.system_rows import captured_before
-from raftpay.ledger.tables.holds import PENDING_OPEN, POSTED, STATUS_NAMES, expiry_of, status_after
+from raftpay.ledger.system_rows import captured_before, hold_id
+from raftpay.ledger.tables.holds import PENDING_OPEN, POSTED, STATUS_NAMES, VOIDED, expiry_of, status_after
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 
 
@@ -102,6 +102,22 @@ class TransferStatusReader:
                 reversed_refunds = yield from reader.reversed_refunds(number)
                 amounts.cache_reversed_refunds(number, reversed_refunds, changes=changes)
                 records[record.id] = replace(record, refunded=record.refunded - reversed_refunds)
+
+    def statuses(self, holds: Sequence[LedgerRow]) -> Slices[list[int]]:
+        """Return the current status of the hold to which each row belongs, which is that of its newest row."""
+        transfers = self._tables.transfers
+        newest = [transfers.newest_successor(hold_id(row.id)) or row for row in holds] if transfers.newest else holds
+        statuses = yield from self._history.statuses(newest)
+        if not self._tables.uses_cards:
+            return statuses
+        # A row that was posted or voided may go on in rows that are only on disk. The search for them takes first rows.
+        ended = (row for row, status in zip(newest, statuses, strict=True) if status in (POSTED, VOIDED))
+        old = [replace(row, id=hold_id(row.id), flags=PENDING) for row in ended if row.row < transfers.firsts[0]]
+        on_disk = yield from self._history.last_successors(old)
+        if not on_disk:
+            return statuses
+        final = dict(zip(on_disk, (yield from self._history.statuses([*on_disk.values()])), strict=True))
+        return [final.get(hold_id(row.id), status) for row, status in zip(holds, statuses, strict=True)]
 
     def _states(self, holds: Sequence[LedgerRow]) -> Slices[dict[str, HoldState]]:
         """Return the state of each hold by id, as it is when this generator starts.
@@ -188,12 +204,12 @@ def related_ids(history: RowHistory, row: LedgerRow, end: int) -> Slices[list[st
     unvisited = [row]
     while unvisited and len(ids) < RELATED_MAX:
         row, *unvisited = unvisited
-        # `hold_id` is "" unless the row is a hold, and `number` is "" unless it is a successor.
-        hold_id, _, number = row.id.partition(" ") if row.flags & PENDING else ("", "", "")
+        # `hold` is "" unless the row is a hold, and `number` is "" unless it is a successor.
+        hold, _, number = row.id.partition(" ") if row.flags & PENDING else ("", "", "")
         if not number:
             ids.append(row.id)
-        if hold_id:
-            unvisited += filter(None, (yield from history.lookup([f"{hold_id} {int(number or 0) + 1}"])))
+        if hold:
+            unvisited += filter(None, (yield from history.lookup([f"{hold} {int(number or 0) + 1}"])))
         unvisited += yield from history.rows(RowQuery(row.row + 1, end, RELATED_MAX - len(ids), target=row.row))
         unvisited = nsmallest(RELATED_MAX, (later for later in unvisited if later.row < end), key=attrgetter("row"))
         yield

@@ -445,11 +445,29 @@ cdef class Replier(RowReader):
         if not self._is_ordinary():
             raise NotAtOnce
         cdef int status = self._known_status()
-        if status == UNKNOWN:
-            known = self._tables.pendings.try_status(self._cells[LINK])
-            status = _status_after(self._ending().flags) if known is None else known
-            assert OPEN <= status <= EXPIRED
-        return self._put_transfer(LISTED, status)
+        return self._put_transfer(LISTED, self._hold_status() if status == UNKNOWN else status)
+
+    cdef int _hold_status(self) except -1:
+        """Return the status of the current row's hold. An old one that goes on in a later row is left to Python."""
+        cdef Totals ending
+        known = self._tables.pendings.try_status(self._cells[LINK])
+        if known is not None:
+            assert OPEN <= <int>known <= EXPIRED
+            if <int>known in (OPEN, EXPIRED) or not self._tables.uses_cards:
+                return known
+            if self._number >= <int64>self._transfers.firsts[0]:
+                self._read_text(ID)
+                hold_id = self._text.start()[: self._text.size].decode("utf-8").partition(" ")[0]
+                newest = self._transfers.newest_successor(hold_id)
+                if newest is not None:
+                    known = self._tables.pendings.try_status(newest.link)
+                if known is None:
+                    raise NotAtOnce
+                return known
+        ending = self._ending()
+        if ending.flags & (KEEP_REST | ADJUST):
+            raise NotAtOnce
+        return _status_after(ending.flags)
 
     # Lookups by id (ledger/query/history.py, ledger/query/transfer_status.py and history/queries.py).
 

@@ -178,7 +178,8 @@ cdef class RowReader:
 
     @cython.final
     cdef inline void _note_ending(self) noexcept:
-        if self._cells[FLAGS] & ENDING and self._endings < ENDINGS_MAX:
+        # After an adjustment or a partial capture the hold goes on, so that row does not tell its status.
+        if self._cells[FLAGS] & ENDING and not self._cells[FLAGS] & (KEEP_REST | ADJUST) and self._endings < ENDINGS_MAX:
             self._ended[self._endings] = self._cells[LINK]
             self._statuses[self._endings] = _status_after(self._cells[FLAGS])
             self._endings += 1

@@ -64,12 +64,11 @@ class WebhookReceiver:
         if transfer is None or transfer["currency"] != CURRENCY:
             return None
         amount = int(transfer["amount"])
-        # The drills' holds have no timeout, so "hold.expired" never comes. After an adjustment or a partial capture, a
-        # further "hold.placed" reserves the rest.
-        moved = 0 if kind in ("hold.placed", "hold.voided") else amount
-        held = amount if kind == "hold.placed" else 0
-        if kind in ("hold.posted", "hold.voided"):
-            # A post or a void releases all that its hold had reserved.
+        # The drills' holds have no timeout, so "hold.expired" never comes.
+        moved = amount if kind.startswith("transfer.") or kind == "hold.posted" else 0
+        held = amount if kind in ("hold.placed", "hold.continued") else 0
+        if kind in ("hold.posted", "hold.voided", "hold.adjusted"):
+            # Each of these releases all that its hold had reserved.
             held = -sum(booking.held for booking in self.bookings if booking.id == transfer["target_id"])
         return BookedTransfer(transfer["id"], transfer["debit_account"], transfer["credit_account"], moved, held)
 

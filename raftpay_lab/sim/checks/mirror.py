@@ -84,7 +84,7 @@ class LedgerMirror:
         if change.kind != "hold.expired":
             self._note_id(transfer.id, change)
             self._linked.append(transfer)
-        if change.kind == "hold.placed":
+        if change.kind in ("hold.placed", "hold.continued"):
             self._holds[transfer.id] = transfer
             pending = transfer.amount
             posted = 0
