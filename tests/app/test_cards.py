@@ -66,10 +66,10 @@ def end(request, client, web):
     return send
 
 
-@pytest.mark.parametrize(("verb", "balance", "day"), [("post", -41, DAY), ("void", -5, None)])
+@pytest.mark.parametrize(("verb", "balance", "day"), [("post", -61, DAY), ("void", -25, None)])
 def test_the_open_holds_of_a_transaction_end_once(end, sale, client, verb, balance, day):
     run("transfer", f"--post={sale}/0", "0.04", "--keep-rest", f"--id={sale}-part")
-    run("transfer", f"--void={sale}/1", f"--id={sale}-void")
+    assert client.capture(f"{sale}-second", f"{sale}/1")
     client.operate(OperatorAction.FREEZE, sale)
 
     results = [end(verb, sale, f"{sale}-{key}") for key in "aab"]
@@ -79,6 +79,13 @@ def test_the_open_holds_of_a_transaction_end_once(end, sale, client, verb, balan
     assert end(verb, "nothing", f"{sale}-c") == "pending_transfer_not_found"
     (payer,), (made,) = client.lookup_accounts([sale]), client.lookup_transactions([f"{sale}-a"])
     assert (payer.balance, payer.debits_pending, [leg.value_date for leg in made.legs]) == (balance, 0, [day, day])
+
+
+def test_a_transaction_with_a_voided_hold_is_not_posted(end, sale, client):
+    assert client.void(f"{sale}-item", f"{sale}/1")
+
+    assert end("post", sale, f"{sale}-a") == "pending_transfer_already_voided"
+    assert client.lookup_accounts([sale])[0].debits_pending == 40
 
 
 def test_an_id_that_captured_one_leg_does_not_pass_for_the_capture_of_all(sale, client):
@@ -235,9 +242,9 @@ def test_a_reader_that_knows_only_the_events_of_0_3_0_gets_every_balance_right(s
         for event in (event for event in page["items"] if "transfer" in event):
             kind, one = event["kind"], event["transfer"]
             moved, held = int(one["amount"]) * (kind in ("transfer.made", "transfer.reversed", "hold.posted")), 0
-            if kind == "hold.placed":
+            if kind in ("hold.placed", "hold.continued"):
                 held = reserved[one["id"]] = int(one["amount"])
-            elif kind in ("hold.posted", "hold.voided", "hold.expired"):
+            elif kind in ("hold.posted", "hold.voided", "hold.adjusted", "hold.expired"):
                 held = -reserved.pop(one["target_id"] or one["id"])
             for side in ("debit", "credit"):
                 account = one[f"{side}_account"]

@@ -296,10 +296,8 @@ class WriteMethods(ClientCore):
     ) -> TransactionOutcome:
         """Capture all open holds of the transaction `target_id` in full, with a new transaction.
 
-        Holds that have expired or were voided are left out. To capture all or none, make a transaction with a
-        POST_PENDING leg for each hold.
-
-        A token that is limited to some accounts captures only the legs that it can see.
+        If one of its holds has expired or was voided, none is captured. To capture only some, make a transaction with a
+        POST_PENDING leg for each of them.
 
         forced: if True, capture even if an account is frozen.
         """

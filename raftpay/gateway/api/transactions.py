@@ -78,6 +78,8 @@ async def _view_of_outcome(call: ApiCall, sent: Transaction, outcome: Transactio
     except ProblemError as error:
         refused_at = {"legs": outcome.leg, "conditions": outcome.condition}
         error.problem.field = next((f"{name}[{index}]" for name, index in refused_at.items() if index is not None), "")
+        if outcome.sentence != outcome.result.sentence:
+            error.problem.detail = outcome.sentence
         raise
     # The node's reply normally saves a lookup. It has the stored record or, for a new transaction whose legs have no
     # flags, enough to build the record from `sent`. If it has neither, `returned` is None.
@@ -128,12 +130,10 @@ async def reverse_transaction(call: ApiCall, key: str, body: Reversal) -> Transa
 
 @route("POST", "/v1/transactions/{id}/post", creates=True)
 async def post_transaction(call: ApiCall, key: str, body: Capture) -> TransactionView:
-    """Capture those holds of a transaction that are still open.
+    """Capture the open holds of a transaction, all or none.
 
-    **Holds that have expired or were voided are left out**, and the others are still captured, together. To capture
-    all or none, make a transaction that has a `post_pending` leg with the `target_id` of each hold.
-
-    A token that is limited to some accounts captures only the legs that it can see.
+    If one of its holds has expired or was voided, none is captured. To capture only some, make a transaction that has a
+    `post_pending` leg with the `target_id` of each.
     """
     day = body.value_date or None
     forced = "forced" in body.flags

@@ -41,21 +41,17 @@ def test_a_transaction_is_made_once_found_by_its_metadata_and_reversed():
     assert answer("transaction", "show", "cli-undo")["reverses"] == "cli-sale"
 
 
-def test_a_capture_names_the_holds_that_it_has_left_out():
+def test_a_capture_takes_all_holds_or_none():
     payer, shop = open_account(), open_account()
-    whole, partial = f"whole-{payer}", f"partial-{payer}"
-    for order in (whole, partial):
-        answer("transaction", "create", "--id", order, "--pending", *("--leg", payer, shop, "95.00") * 2)
-    answer("transfer", "--void", f"{partial}/0")
+    order = f"order-{payer}"
+    answer("transaction", "create", "--id", order, "--pending", *("--leg", payer, shop, "95.00") * 2)
+    answer("transfer", "--void", f"{order}/0", "--id", f"void-{order}")
 
-    shown = raftpay("transaction", "post", partial, "--id", f"post-{partial}")
+    shown = raftpay("transaction", "post", order, "--id", f"post-{order}")
 
-    assert shown.exit_code == 0
-    assert f"left out the hold {partial}/0 of 95.00 EUR, which is voided" in shown.stderr
-    assert answer("transaction", "post", partial, "--id", f"post-{partial}")["left_out"] == [f"{partial}/0"]
-    assert answer("transaction", "post", whole)["left_out"] == []
-    line = f'{{"transaction": {{"id": "post-{partial}", "posts": "{partial}"}}}}'
-    assert "left out the hold" in raftpay("transaction", "load", "--line", line).stderr
+    assert shown.exit_code == 1
+    assert "has captured none of them" in " ".join(shown.stderr.split())
+    assert answer("transfer", "--post", f"{order}/1", "--id", f"rest-{order}")["result"] == "created"
 
 
 def test_a_retry_is_told_why_it_was_refused():
