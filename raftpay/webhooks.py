@@ -158,7 +158,9 @@ def _event_of(view: _Json) -> WebhookEvent:
     event["time"] = _nanoseconds(view["time"])
     if account := view.get("account"):
         flags = _bits(AccountFlag, account["flags"])
-        event["account"] = account | {"flags": flags, "created_at": _nanoseconds(account["created_at"])}
+        created_at = _nanoseconds(account["created_at"])
+        limit = account["overdraft_limit"] or 0
+        event["account"] = account | {"flags": flags, "created_at": created_at, "overdraft_limit": limit}
     if transfer := view.get("transfer"):
         event["transfer"] = _transfer_of(transfer)
     if transaction := view.get("transaction"):

@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from raftpay.client.arguments import check_fields, fields_of, invalid
+from raftpay.client.arguments import ACCOUNT_FLAG_IN_TRANSFER, check_fields, fields_of, invalid
 from raftpay.ledger import Account, AccountFlag, Condition, Transaction, Transfer, TransferFlag
 
 _TYPES: Final[dict[str, type[Account | Transfer | Transaction]]] = {
@@ -70,6 +70,8 @@ def _to_fields(struct: Struct) -> dict[str, object]:
 
 
 def _flag_names(kind: type[AccountFlag | TransferFlag], bits: int) -> list[str]:
+    if kind is TransferFlag and type(bits) is AccountFlag:
+        raise invalid("flags", ACCOUNT_FLAG_IN_TRANSFER)
     known = {name.lower(): flag.value for name, flag in kind.__members__.items() if bits & flag.value}
     if sum(known.values()) != bits:
         raise invalid("flags", f"found {int(bits)}, expected a combination of the members of {kind.__name__}")

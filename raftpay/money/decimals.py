@@ -16,7 +16,7 @@ def to_minor(amount: Decimal | int, currency: str, *, decimals: int | None = Non
     """Return an amount in minor units: `to_minor(Decimal("12.34"), "EUR")` is 1234. It never rounds.
 
     decimals: the number of decimals of the currency, from 0 to 18. It is required if ISO 4217 defines none, as for a
-    token or gold.
+    token or gold. Otherwise it must agree with ISO 4217.
 
     Raises AmountError for a float, a fraction of a minor unit, or more than 2^63-1 minor units of either sign.
     """
@@ -58,4 +58,9 @@ def _places(currency: str, decimals: int | None) -> int:
         return EXPONENTS[currency]
     if type(decimals) is not int or not 0 <= decimals <= DECIMALS_MAX:
         raise AmountError(f"decimals: found {decimals!r}, expected an integer from 0 to {DECIMALS_MAX}")
+    if EXPONENTS.get(currency, decimals) != decimals:
+        raise AmountError(
+            f"decimals: found {decimals}, but the ledger counts {currency} with the {EXPONENTS[currency]} of ISO 4217. "
+            f"Leave decimals out, or use accounts in a unit of your own, such as {currency}.{decimals}"
+        )
     return decimals

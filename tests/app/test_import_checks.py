@@ -109,31 +109,15 @@ def test_a_right_import_is_made_without_a_warning(client, earlier, events, resul
 
 
 @pytest.mark.parametrize("unit_ns", [10**9, 10**6, 10**3], ids=["seconds", "milliseconds", "microseconds"])
-def test_times_in_another_unit_get_one_warning_before_the_first_line_is_sent(client, unit_ns):
+def test_times_in_another_unit_are_refused_before_the_first_line_is_sent(client, unit_ns):
     events = [replace(event, timestamp=NOON // unit_ns + step) for step, event in enumerate((BANK, ANN, TOP_UP))]
-    seen = []
 
-    outcomes = list(send(client, events, warn=lambda text: seen.append((text, client.lookup_accounts(["bank"])))))
+    with pytest.raises(ConfigError, match=r"which is in 1970\. Expected nanoseconds.*Nothing was sent"):
+        load(client, events)
 
-    ((warning, accounts),) = seen
-    assert "lines whose time is in 1970: 3" in warning
-    assert accounts == [None]
-    assert all(outcome for _, outcome in outcomes)
-
-
-@pytest.mark.parametrize("first_flags", [0, TransferFlag.LINKED])
-def test_an_import_that_another_run_has_overtaken_still_stops_at_its_first_refusal(client, first_flags):
-    done = [payment("first", "ann", 10, first_flags), payment("second", "ann", 11)]
-    refused = replace(payment("refused", "ann", 13), currency="USD")
-    overtaken = send(client, [BANK, ANN, *done, payment("third", "ann", 12), refused, LATER], warn=print)
-    next(overtaken)
-    load(client, [BANK, ANN, *done])
-
-    results = {event.id: outcome.result.wire_name for event, outcome in overtaken}
-
-    assert list(results) == ["ann", "first", "second", "third", "refused"]
-    assert [results[id_] for id_ in ("first", "second", "third")] == ["exists", "exists", "created"]
-    assert client.lookup_transfers(["refused", "later"]) == [None, None]
+    assert client.lookup_accounts(["bank"]) == [None]
+    corrected = [replace(event, timestamp=event.timestamp * unit_ns) for event in events]
+    assert load(client, corrected) == ({"created": 3}, [])
 
 
 def test_each_id_is_looked_up_once_and_ordinary_lines_not_at_all(client, monkeypatch):

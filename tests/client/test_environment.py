@@ -1,16 +1,14 @@
 """`from_env` finds the cluster as the command line does, and mistakes with times and flags are pointed out."""
 
-import asyncio
 from datetime import UTC, datetime, timedelta, timezone
 from pathlib import Path
 
 import pytest
 
-from raftpay import AccountFlag, AccountQuery, Client, Transfer, to_datetime, to_nanoseconds
+from raftpay import Client, to_datetime, to_nanoseconds
 from raftpay.client.from_env import arguments_from_env
 from raftpay.config import parse, render_local
 from raftpay.errors import ConfigError
-from raftpay.testing import AsyncInMemoryClient
 from raftpay_cli.settings import CliSettings
 
 
@@ -57,32 +55,6 @@ def test_times_are_converted_exactly():
 
     assert to_nanoseconds(time) == 1_893_456_000_999_999_000
     assert (to_datetime(1_893_456_000_999_999_999), to_datetime(0).tzinfo) == (time, UTC)
-
-
-@pytest.mark.parametrize("time", [1_893_456_000, 1_893_456_000_000])
-def test_seconds_and_milliseconds_get_a_warning(raftpay_memory, time):
-    with pytest.warns(UserWarning, match="query.time_to is in nanoseconds") as warned:
-        raftpay_memory.account_transfers(AccountQuery("a", time_to=time))
-
-    assert [warning.filename for warning in warned] == [__file__]
-
-
-def test_an_async_call_is_warned_at_its_own_line_too():
-    async def ask():
-        async with AsyncInMemoryClient() as client:
-            await client.balance_at("a", 1_893_456_000)
-
-    with pytest.warns(UserWarning, match="time is in nanoseconds") as warned:
-        asyncio.run(ask())
-
-    assert [warning.filename for warning in warned] == [__file__]
-
-
-def test_the_flag_of_an_account_in_a_transfer_gets_a_warning(raftpay_memory):
-    with pytest.warns(UserWarning, match="use TransferFlag") as warned:
-        raftpay_memory.create_transfer(Transfer("t", "a", "b", 1, flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS))
-
-    assert [warning.filename for warning in warned] == [__file__]
 
 
 @pytest.mark.parametrize("name", ["token", "certificate"])

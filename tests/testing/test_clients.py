@@ -176,8 +176,8 @@ def test_units_and_periods_follow_their_rules(client):
 
 def test_queries_page_and_take_datetimes(client, books):
     outcomes = [client.create_transfer(books.pay(str(number), 1, reference=books.prefix)) for number in range(4)]
-    second, third = (to_datetime(one.timestamp) for one in outcomes[1:3])
-    period = {"time_from": second, "time_to": third, "limit": 1}
+    second, third, fourth = (to_datetime(one.timestamp) for one in outcomes[1:])
+    period = {"time_from": second, "time_to": fourth, "limit": 1}
 
     assert [one.id for one in client.iter_account_transfers(AccountQuery(books.shop, **period))] == [
         books("1"),

@@ -22,7 +22,7 @@ export async function* statement(id, { from, to, by }) {
     "Balance now": amount(account.balance, account),
     Held: link("holds", id, {}, amount(account.debits_pending, account)),
     Available: account.available === null ? "no limit" : amount(account.available, account),
-    ...(account.available !== null && { "Overdraft limit": amount(account.overdraft_limit, account) }),
+    ...(account.overdraft_limit !== null && { "Overdraft limit": amount(account.overdraft_limit, account) }),
     Status: account.status,
   });
   yield element("p", { class: "text" }, ...remarks(account));
