@@ -132,7 +132,7 @@ class Run:
         self.made: list[Transaction] = []
 
     def play(self) -> Iterator[str]:
-        """What both ledgers must agree on after each command."""
+        """What both ledgers must agree on after each command. The first word of each line says what it shows."""
         opened = [
             Account(id_, ("EUR", "USD")[number % 2], flags=(0, 0, 0, 0, LIMITED, CAPPED)[number % 6])
             for number, id_ in enumerate(self.accounts)
@@ -151,7 +151,8 @@ class Run:
             if number % 2:
                 yield self.apply_only(self.dice.choice(("limited", "reversals", "sealed")))
             if number % 30 == 29:
-                yield self.look()
+                yield self.reload()
+                yield self.query()
 
     def everyday(self) -> Command:
         requests = [] if self.dice.randrange(8) else [self.imports()]
@@ -348,7 +349,7 @@ class Run:
         except (ValueError, RecursionError):
             return "damaged"
         if not self.ledger.time < read.time < command.time + 10**12:
-            return "at a wrong time"
+            return "mistimed"
         ledger = self.ledger
         self.counts.subtract(compiled=ledger.compiled_count, opened=ledger._accounts.compiled_count)
         answers = ledger.apply(read, version=1 if not self.dice.randrange(40) else COMMAND_VERSION)
@@ -364,7 +365,7 @@ class Run:
                 self.counts["reversed"] += sum(bool(event.reverses) for event in made)
                 self.made += made
         shown = (answers, ledger.next_expiry, ledger.pending_count, ledger.transfer_count, ledger.trial_balance())
-        return f"{len(answers)} {sha256(repr(shown).encode()).hexdigest()} {ledger.state_digest()}"
+        return f"applied {len(answers)} {sha256(repr(shown).encode()).hexdigest()} {ledger.state_digest()}"
 
     def count(self, results: list[int], created: list[Transfer]) -> None:
         self.counts["sent"] += len(results)
@@ -381,18 +382,22 @@ class Run:
                 found.update(part)
             self.sealed.seal(rows)
             self.ledger.drop_before(segment.number + 1)
-        return found.hexdigest()
+        return f"sealed {found.hexdigest()}"
 
-    def look(self) -> str:
-        """The image, from which the ledger goes on, and what some accounts show."""
+    def reload(self) -> str:
+        """The image, from which the ledger goes on."""
         snapshot = b"".join(self.ledger.snapshot().chunks())
         self.ledger = Ledger(self.sealed, sizes=self.sizes)
         self.ledger.load([snapshot])()
+        return f"snapshot {sha256(snapshot).hexdigest()}"
+
+    def query(self) -> str:
+        """What some accounts show."""
         shown = [
             self.ledger.account_balances(AccountQuery(id_, limit=20, newest_first=bool(self.dice.randrange(2))))
             for id_ in self.dice.sample(self.accounts, 3)
         ]
-        return sha256(snapshot + repr(shown).encode()).hexdigest()
+        return f"queried {sha256(repr(shown).encode()).hexdigest()}"
 
 
 def sealed_files(rows: SegmentRows) -> Iterator[bytes]:
