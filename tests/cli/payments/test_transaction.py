@@ -162,6 +162,27 @@ def test_tail_saves_its_cursor_in_the_target_of_a_link():
     assert name in [event["account_id"] for event in events("--after", "end", "--cursor-file", "at")]
 
 
+def test_tail_does_not_skip_to_the_end_because_its_cursor_file_is_missing():
+    refused = raftpay("tail", "--cursor-file", "at")
+
+    assert refused.exit_code == ExitCode.USAGE
+    assert "say where to begin" in " ".join(refused.stderr.split())
+    assert events("--after", "end", "--cursor-file", "at") == []
+    assert Path("at").exists()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells a pipe's writer how much is unread")
+def test_tail_prints_again_what_its_reader_has_left_in_the_pipe():
+    assert events("--after", "end", "--cursor-file", "at") == []
+    name = open_account()
+    command = [sys.executable, "-m", "raftpay_cli", "tail", "--json", "--no-follow", "--cursor-file", "at"]
+
+    with subprocess.Popen(command, stdout=subprocess.PIPE, bufsize=0) as tail:
+        assert tail.stdout.read(1) == b"{"
+
+    assert name in [event["account_id"] for event in events("--cursor-file", "at")]
+
+
 def test_tail_lets_go_of_its_cursor_file_when_its_reader_has_died():
     assert events("--after", "end", "--cursor-file", "at") == []
     open_account()
