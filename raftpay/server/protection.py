@@ -148,6 +148,13 @@ class TakeoverPort(Protocol):
         """
 
 
+class SuccessorPort(Protocol):
+    """Tells a closed cluster whether its successor has opened (failover/successor_watch.py)."""
+
+    # The successor's bootstrap id while the backup target shows no sign that it has opened. Otherwise 0.
+    unopened_id: int
+
+
 class StandbyPort(Protocol):
     """Replays a primary's backup on a standby (failover/standby.py). `info` is None once it has taken over."""
 
@@ -186,11 +193,12 @@ class RejoinPort(Protocol):
 class Protection:
     """The parts of a node that handle backup and failover."""
 
-    # The next four parts are None if the cluster file has no [backup] section.
+    # The next five parts are None if the cluster file has no [backup] section.
     shipping: BackupPort | None
     tail: TailPort | None
     fence: FencePort | None
     takeover: TakeoverPort | None
+    successor_watch: SuccessorPort | None
     # The next two parts are None if the cluster file has no [standby] section.
     standby_follower: StandbyPort | None
     promoter: PromotionPort | None

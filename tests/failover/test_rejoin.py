@@ -3,6 +3,7 @@
 import json
 import shutil
 from contextlib import ExitStack
+from unittest.mock import Mock
 
 import pytest
 
@@ -49,6 +50,46 @@ def test_it_says_at_once_for_which_nodes_it_waits(tmp_path):
         SiteRejoin(load(path), None, 0.1).look(said.append)
 
     assert [line.partition(" (")[0] for line in said] == [f"Waiting up to 0.1 s for n{n}" for n in (1, 2, 3)]
+
+
+@pytest.mark.long
+def test_a_rejoin_is_finished_by_a_second_run_wherever_it_was_interrupted(sites, tmp_path, monkeypatch):
+    """Each run begins where the one before was interrupted, and gets one step further."""
+    (east, west, _), rejoin = sites, f"standby rejoin --identity {tmp_path}/identity"
+    run(west, "standby switch --yes")
+    run(west, "account create alice EUR")
+    assert wait_until(lambda: conditions(east) == ["ledger_closed"])
+    ask_all = SiteRejoin._ask_all
+
+    def interrupt(step, names):
+        def ask_some(site, request):
+            if request.step != step:
+                return ask_all(site, request)
+            for name in names:
+                site._ask(name, request)
+            raise KeyboardInterrupt
+
+        with monkeypatch.context() as patch:
+            patch.setattr(SiteRejoin, "_ask_all", ask_some)
+            return run(east, rejoin, 1)
+
+    assert "again" not in interrupt("look", east.names)
+    for step, names in [("prepare", ["n1"]), ("prepare", east.names), ("commit", []), ("commit", ["n1"])]:
+        assert "Run this command again" in interrupt(step, names)
+        assert run(east, "doctor", None).count("healthy") == 0
+        assert conditions(east)
+    assert "Run this command again" in interrupt("commit", ["n1", "n2"])
+    assert "several_ledgers" in conditions(east)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(SiteRejoin, "wait_following", Mock(side_effect=KeyboardInterrupt))
+        run(east, rejoin, 1)
+    run(east, rejoin, 6)
+
+    assert [len(list(east.config.node(name).data.glob("aside-*"))) for name in east.names] == [1, 1, 1]
+    assert wait_until(lambda: "alice" in run(east, "balance alice --local", None))
+    SiteRejoin(east.config, None, 60).wait_following()
+    assert "nothing is missing" in run(east, "standby switch --yes")
 
 
 @pytest.mark.long

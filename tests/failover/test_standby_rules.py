@@ -12,6 +12,7 @@ from raftpay.errors import LeadershipLostError, NotCommitted, OutcomeUnknown, Re
 from raftpay.failover.standby import StandbyFollower
 from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.raft.log import NO_OP, REGULAR
+from raftpay.raft.role import LEADER
 from raftpay.replica.backup_mode import begin_event
 from raftpay.replica.epochs import Epoch, encode_followed
 from tests.lone_node import (
@@ -608,6 +609,37 @@ def test_a_failing_target_is_asked_only_once_a_second_even_in_a_takeover(node, t
 
     assert len(set(listings)) == 3
     assert caplog.messages == ["the standby does not follow"]
+
+
+def test_a_new_leader_learns_at_once_of_a_takeover_that_an_earlier_one_began(node, standby):
+    node.raft.step_down()
+    node.record(OLD).claim(OWN)
+    vars(node.raft).update(role=LEADER, is_ready=True, term=node.raft.term + 1)
+
+    node.run_s(0.2)
+
+    assert standby.info.is_taking_over
+    node.run_s(70)
+    assert "run `raftpay standby switch` or `raftpay standby promote` again" in standby.info.problem
+
+
+def test_an_unfinished_takeover_names_what_keeps_it_from_finishing(node, standby, take_over):
+    with raises_like(WAITING):
+        take_over()
+    node.put_log(OLD, 12, 12)
+    node.run_s(1)
+
+    assert "takeover is unfinished" in standby.info.problem
+    assert "entry 11 is not in the backup" in standby.info.problem
+
+
+def test_a_standby_that_was_replaced_during_its_takeover_is_not_told_to_finish_it(node, standby, take_over):
+    with raises_like(WAITING):
+        take_over()
+    node.record(OWN).claim(RIVAL)
+    node.run_s(6)
+
+    assert (standby.info.is_taking_over, standby.info.is_orphaned) == (False, True)
 
 
 def test_a_deposed_leader_drops_its_complaint(node, standby):

@@ -8,6 +8,7 @@ cluster into the standby of the *live* ledger, the one that takes payments now.
 
 import time
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -15,7 +16,7 @@ import click
 import msgspec
 
 from raftpay.admin.check import ANSWER_TIMEOUT_S
-from raftpay.errors import ConfigError, NotCommitted, Rejected
+from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.protocol import EpochInfo, FollowingInfo, NodeStatus
 from raftpay.protocol.recovery import (
     SILENCE_S_DEFAULT,
@@ -68,7 +69,9 @@ def rejoin(settings: CliSettings, identity: Path | None, is_lazy: bool) -> int:
         message = "This is the standby of the live ledger already; nothing was changed."
     else:
         # Empty bytes stand for no key file.
-        states = cluster.rejoin(states, b"" if identity is None else identity.read_bytes(), say, is_lazy=is_lazy)
+        key = b"" if identity is None else identity.read_bytes()
+        with _advising_on_interrupt("Some nodes may have rejoined. Run this command again to finish"):
+            states = cluster.rejoin(states, key, say, is_lazy=is_lazy)
         code = settings.mark_done("This cluster is the standby of the live ledger.")
         cluster.wait_following()
         message = (
@@ -84,6 +87,15 @@ def rejoin(settings: CliSettings, identity: Path | None, is_lazy: bool) -> int:
     return code
 
 
+@contextmanager
+def _advising_on_interrupt(advice: str) -> Iterator[None]:
+    try:
+        yield
+    except KeyboardInterrupt:
+        say(f"{advice}.")
+        raise
+
+
 def _rejoin_facts(states: Mapping[str, RejoinState]) -> Iterator[tuple[str, str]]:
     first = next(iter(states.values()))
     yield "follows", f"{first.source}, bootstrap id {first.live:x}"
@@ -93,6 +105,9 @@ def _rejoin_facts(states: Mapping[str, RejoinState]) -> Iterator[tuple[str, str]
 
 # The deadline for a takeover is at least this long, to let the primary's lease end and its last entries be applied.
 DEADLINE_S_MIN: Final = 60.0
+_FINISH_TAKEOVER: Final = (
+    "The other cluster may be closed already, and then no cluster takes payments. Run this command again to finish"
+)
 
 
 @click.group(cls=CliGroup)
@@ -106,7 +121,7 @@ standby.add_command(rejoin)
 @standby.command("status")
 @pass_settings
 def show_status(settings: CliSettings) -> int:
-    """Show how far the standby has followed. Exits with 3 if it is stalled."""
+    """Show how far the standby has followed. Exits with 3 if it is stalled, or if its takeover is unfinished."""
     following = _require_following(_wait_for_leader(settings))
     emit(
         msgspec.to_builtins(following),
@@ -250,7 +265,12 @@ def _take_over(settings: CliSettings, *, is_switch: bool, accepts_loss: bool, sk
         say("Nothing was changed.")
         return ExitCode.NOT_COMMITTED
     with open_client(settings) as client:
-        client.take_over(accepts_loss=accepts_loss, deadline_s=max(settings.deadline_s, DEADLINE_S_MIN))
+        try:
+            with _advising_on_interrupt(_FINISH_TAKEOVER):
+                client.take_over(accepts_loss=accepts_loss, deadline_s=max(settings.deadline_s, DEADLINE_S_MIN))
+        except OutcomeUnknown as error:
+            other_way = ". If that cluster is down, use `raftpay standby promote`" if is_switch else ""
+            raise OutcomeUnknown(error.args[0], _FINISH_TAKEOVER + other_way) from error
         settings.mark_done("This cluster has taken over.")
         # Ask the leader for the result of the takeover, because other nodes may not have applied it yet.
         epoch = client.opening().epoch
