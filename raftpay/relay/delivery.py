@@ -169,6 +169,8 @@ class Delivery:
         """Wait until this relay may send, call the sender once, and mark the events that were confirmed."""
         while self._is_draining or not self._position.is_held or time.monotonic() < self.not_before:  # noqa: ASYNC110 - leases and pauses end by the clock
             await asyncio.sleep(_POLL_S)
+        for event in events:
+            event.replay_time = self._position.progress.replayed
         self._in_flight += 1
         try:
             count = await self.sender.send(events)

@@ -35,6 +35,8 @@ class RelayEvent(Struct, gc=False):
     accounts: Collection[str] = ()
     # True if the event needs no sending: the receiver has confirmed it, or it only serves to advance the cursor.
     is_done: bool = False
+    # When the endpoint's latest `raftpay relay replay` was ordered, or 0 if there has been none.
+    replay_time: int = 0
 
     @classmethod
     def of(cls, change: Change, body: bytes) -> Self:

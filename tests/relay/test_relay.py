@@ -187,6 +187,26 @@ async def test_a_stop_right_after_a_reload_ends_the_relay(cluster, tmp_path, end
         assert not running.followers[0].position.reply.record.is_held
 
 
+async def test_a_replay_refills_a_stream_that_still_remembers_the_ids(outside_programs, cluster, tmp_path, end):
+    async with (
+        AsyncClient(cluster.addresses) as client,
+        Brokers(tmp_path) as bus,
+        await bus.connect() as nats,
+        relaying(client, tmp_path, bus.table(name="purged").replace("start", end)),
+    ):
+        await pay(client, "purged-1", "purged-2")
+        await bus.wait_stored(2)
+        first, _ = await bus.stored()
+        await nats.jetstream().purge_stream("S")
+
+        async def is_ordered():
+            return (await command(cluster, "replay", "purged", "--from", first["time"])).exit_code == 0
+
+        await until(is_ordered)
+
+        assert (await bus.wait_stored(2)).state.first_seq == 3
+
+
 def test_a_file_that_is_called_like_a_command_is_run(cluster, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "status").write_text(HOOK)

@@ -202,8 +202,8 @@ def skip(settings: CliSettings, endpoint: str, event: str) -> int:
 def replay(settings: CliSettings, endpoint: str, begin: str) -> int:
     """Send all events since a given time again.
 
-    The events keep their ids, so a receiver that does not drop duplicates handles them twice. An endpoint that has not
-    reached that time yet stays where it is.
+    The events keep their cursors, so a receiver that does not drop duplicates handles them twice. An endpoint that has
+    not reached that time yet stays where it is.
     """
     since = parse_time_ns(begin)
     result = f"will get the events since {format_time_s(since)} UTC again"
