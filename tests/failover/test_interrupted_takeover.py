@@ -91,15 +91,18 @@ async def test_before_its_request_an_interrupted_takeover_has_changed_nothing(bo
         assert (await run(standby, *COMMANDS[command])).exit_code == 0
 
 
+async def test_after_its_claim_both_clusters_report_it(both, monkeypatch, target):
+    async with both() as (old, _, standby):
+        await claim_and_interrupt(standby, "switch", monkeypatch, target)
+
+        for cluster in (standby, old):
+            await check_reports_it(cluster)
+
+
+@pytest.mark.long  # `doctor` gives a node that is down ten seconds to return.
 @pytest.mark.parametrize(
     ("command", "primary"),
-    [
-        ("switch", "closes"),
-        *(
-            pytest.param(*case, marks=pytest.mark.long)
-            for case in [("switch", "closes later"), ("promote", "closes"), ("promote", "is dead")]
-        ),
-    ],
+    [("switch", "closes"), ("switch", "closes later"), ("promote", "closes"), ("promote", "is dead")],
 )
 async def test_after_its_claim_both_clusters_report_it_under_any_leader_until_it_is_run_again(
     both, monkeypatch, target, command, primary
