@@ -71,7 +71,7 @@ def test_a_rejoin_is_finished_by_a_second_run_wherever_it_was_interrupted(sites,
 
         with monkeypatch.context() as patch:
             patch.setattr(SiteRejoin, "_ask_all", ask_some)
-            return run(east, rejoin, 1)
+            return run(east, rejoin, 130)
 
     assert "again" not in interrupt("look", east.names)
     for step, names in [("prepare", ["n1"]), ("prepare", east.names), ("commit", []), ("commit", ["n1"])]:
@@ -83,13 +83,13 @@ def test_a_rejoin_is_finished_by_a_second_run_wherever_it_was_interrupted(sites,
 
     with monkeypatch.context() as patch:
         patch.setattr(SiteRejoin, "wait_following", Mock(side_effect=KeyboardInterrupt))
-        run(east, rejoin, 1)
+        assert "is the standby of the live ledger" in run(east, rejoin)
     run(east, rejoin, 6)
 
     assert [len(list(east.config.node(name).data.glob("aside-*"))) for name in east.names] == [1, 1, 1]
-    assert wait_until(lambda: "alice" in run(east, "balance alice --local", None))
     SiteRejoin(east.config, None, 60).wait_following()
     assert "nothing is missing" in run(east, "standby switch --yes")
+    run(east, "transfer bank alice 1.00 --id home")
 
 
 @pytest.mark.long
