@@ -47,8 +47,9 @@ def pay(count=100_000):
     with Client(cluster.addresses) as client:
         client.create_accounts([Account(f"a{n}", "EUR") for n in range(1001)])
     path = pathlib.Path(sys.argv[1], f"{time.time_ns()}.csv")
-    lines = (f"a1000,a{n % 1000},{random.uniform(1, 999):.2f},EUR,{path.stem[-9:]} {n}\\n" for n in range(count))
-    path.write_text("debit_account,credit_account,amount,currency,reference\\n" + "".join(lines))
+    tag = path.stem[-9:]
+    lines = (f"{tag}-{n},a1000,a{n % 1000},{random.uniform(1, 999):.2f},EUR,{tag} {n}\\n" for n in range(count))
+    path.write_text("id,debit_account,credit_account,amount,currency,reference\\n" + "".join(lines))
     words, began_s = ["-m", "raftpay_cli", "--config", cluster.config_path, "pay", path], time.monotonic()
     before_s = sum(os.times()[2:4])
     subprocess.run([sys.executable, *words], check=True, stdout=subprocess.DEVNULL)

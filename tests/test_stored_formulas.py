@@ -1,7 +1,6 @@
 """Values that are derived, kept, and derived again by a later release. A changed literal here is a broken promise."""
 
 import io
-from dataclasses import replace
 
 import pytest
 
@@ -11,12 +10,8 @@ from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.config import parse, render_local
 from raftpay.failover.arming import ArmingState
 from raftpay.failover.host_restore import HostRestore
-from raftpay.payment_files import Layout, PayOptions
-from raftpay.payment_files.checking import copy_of
-from raftpay.payment_files.fingerprints import FileFingerprint
-from raftpay.payment_files.formats import source_of
 from raftpay.payment_files.iso20022.message import IsoMessage
-from raftpay.payment_files.register import FileRun, recorded_name
+from raftpay.payment_files.register import run_hash
 from raftpay.protocol import LedgerClock
 from raftpay.relay.endpoints import Nats, Webhook
 from raftpay.relay.events import RelayEvent
@@ -25,68 +20,20 @@ from raftpay.server.operations import relay_positions
 from raftpay.server.writes.ownership_marks import _mark_id
 from tests.payment_files.iso20022.messages import Payment, pain001
 
-TABLE = "Wages\nKonto;Netto (EUR);Text\nann;1,50;May\nbob;2,00;May\nTotal;3,50;\n"
-LAYOUT = Layout(map={"credit_account": "Konto", "amount": 2}, set={"debit_account": "firm"}, decimal=",")
-
 
 @pytest.mark.parametrize(
-    ("given", "stored"),
+    ("name", "stored"),
     [
-        ("2026-12", "2026-12"),
-        ("2026/12", "2026_12~cda53a863427"),
-        ("The wages of December 2026, second try", "The wages of Dece~5b4fdcb84fe8"),
-        ("M\xe4rz\xa02026", "M\xe4rz_2026~212497d372cf"),
-        ("a\u200db\n", "a_b_~0f5dc6747558"),
+        ("2026-12", "80ec349b84e4e448fd9302be1f279abb"),
+        ("2026/12", "a8f2c7f76e8537ae3a7ee6d86a133e56"),
+        ("The wages of December 2026, second try", "b48f12a07dc101e00aaf779e138b8f7f"),
+        ("M\xe4rz\xa02026", "d31de5a22b5d9b026b1af31f03c13137"),
+        ("Bonus \U0001fa77", "eadc31b4aa65d07f9baf4571c5797b79"),
+        ("a\u200db\n", "e099fde6aa072ede722ee9b511c5af09"),
     ],
 )
-def test_a_run_name(given, stored):
-    assert recorded_name(given) == stored
-
-
-@pytest.mark.parametrize(
-    ("given", "stored"),
-    [
-        pytest.param("Bonus \U0001fa77", "Bonus \U0001fa77", id="by a Python that knew the emoji"),
-        pytest.param("Bonus \U0001fa77", "Bonus _~7ef6646f4559", id="by one that did not"),
-        pytest.param("\U0001fa77 Bonus/2026", "_ Bonus_2026~f38150077c0b", id="with a hash for two reasons"),
-    ],
-)
-def test_a_run_name_matches_what_any_python_has_stored(given, stored):
-    run = FileRun("history", 1, "content", 2, has_ids=False, base=1, name=stored)
-
-    assert run.is_named(recorded_name(given))
-    assert not run.is_named(recorded_name(given.replace("\U0001fa77", "\U0001fa76")))
-
-
-def test_a_run_name_with_a_recent_character_is_stored_as_it_is():
-    assert recorded_name("Bonus \U0001fa77") == "Bonus \U0001fa77"
-
-
-def test_the_digests_of_a_table_and_the_name_of_a_pipe(tmp_path):
-    options = PayOptions(tmp_path / "wages.csv", layout=LAYOUT)
-    options.path.write_text(TABLE)
-
-    with copy_of(options) as copy:
-        source = source_of(replace(copy, is_pipe=True), options)
-
-        assert source.content == "8bf4762f73ea8b0d4a452380f90721cd"
-        assert source.rows_fingerprint().digest == "7a75dc467eaeb5951b8d1e8ef1f1ec0a"
-        assert source.name == "pipe-fa542ac0"
-
-
-def test_the_options_in_a_files_digest():
-    layout = Layout(map={"b": 1, "a": "A"}, set={"code": 7}, decimal=",", encoding="gbk", sheet="May", hidden="skip")
-
-    assert layout.meaning == '[{"a":"A","b":1},{"code":7},",","gbk","May","skip"]'
-
-
-def test_the_fingerprint_of_payments():
-    fingerprint = FileFingerprint()
-
-    fingerprint.see([2, 5], [b"first", b"second"])
-
-    assert fingerprint.digest == "578f30ab2fac3db96014a2a092e8d285"
-    assert list(fingerprint.jumps) == [1, 5]
+def test_the_hash_of_a_run_name(name, stored):
+    assert run_hash(name) == stored
 
 
 def test_the_content_of_an_iso_message():

@@ -119,7 +119,6 @@ test-pythons: .venv/dev ## Run the demo, the fast tier and the tests of TLS on t
 # Fresh stories of a payer who follows the advice of `raftpay pay`.
 test-payment-stories: .venv .venv/test ## Test the paying of files with fresh random stories
 	$(BIN)/python -m tests.payment_files.pay_judge --for $(SOAK_SECONDS)
-	$(BIN)/python -m tests.payment_files.clerk_story --for $(SOAK_SECONDS)
 	$(BIN)/python -m tests.payment_files.payroll.sequences
 	$(BIN)/python -m tests.payment_files.iso20022.message_story --for $(SOAK_SECONDS)
 

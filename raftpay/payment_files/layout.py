@@ -3,7 +3,6 @@
 A *table* is a CSV file or a workbook. A *profile* is a file that saves these options, such as map.amount = "Betrag".
 """
 
-import codecs
 import tomllib
 from pathlib import Path
 from typing import Literal
@@ -14,7 +13,7 @@ from raftpay.errors import ConfigError
 
 
 class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Tells `raftpay pay` how to read a table. Whatever is left empty is detected from the file.
+    """Tells `raftpay pay` how to read a table. Whatever is left empty, except the encoding, is detected.
 
     The fields are the keys of a profile, and the command-line options of the same names.
     """
@@ -26,11 +25,11 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     set: dict[str, str | int] = {}
     # The decimal separator of the amounts.
     decimal: Literal["", ".", ","] = ""
-    # The file's character encoding, by a name that Python knows.
+    # The file's character encoding, by a name that Python knows. The default is UTF-8.
     encoding: str = ""
     # The sheet to read from a workbook.
     sheet: str = ""
-    # If true, the file is accepted although its last line has no line break, which usually means that it was cut off.
+    # If true, a pipe is accepted although its last line has no line break, which usually means that it was cut off.
     complete: bool = False
     # Whether to ignore every column that raftpay does not use. To ignore only some, list their names in `ignore`.
     ignore_columns: bool = False
@@ -38,6 +37,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     # What to do with the hidden rows of a workbook.
     hidden: Literal["", "skip", "read"] = ""
     # The column or columns that identify a payment under one `PayOptions.run`, each by its name or its number.
+    # Only a run's first file needs it.
     key: str | int | tuple[str | int, ...] = ()
 
     @property
@@ -47,32 +47,20 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return tuple(str(column) for column in given)
 
     @property
-    def meaning(self) -> str:
-        """A JSON text of the options that change which payments are read from a file, or "" if none of them is set."""
-        # This text becomes part of the digest by which the ledger recognises a file, so its form must not change.
-        # `key` is not among them, because formats/table.py adds it to that digest separately.
-        options = (
-            self.map,
-            self.set,
-            self.decimal,
-            self.encoding,
-            self.sheet,
-            *(["skip"] if self.hidden == "skip" else []),
-        )
-        return msgspec.json.encode(options, order="sorted").decode() if any(options) else ""
+    def changes_payments(self) -> bool:
+        """Whether an option is set that changes which payments are read from a table."""
+        return any((self.map, self.set, self.decimal, self.encoding, self.sheet, self.hidden == "skip"))
 
     def check(self) -> None:
         """Raise ConfigError if the encoding is unknown, or if an option contains bytes that are not valid text."""
         try:
-            # Computing `meaning` encodes the options as JSON, which fails for undecodable bytes.
-            _ = self.meaning
+            msgspec.json.encode((self.map, self.set, self.encoding, self.sheet))
         except UnicodeError as error:
             raise ConfigError("--map, --set or --sheet has bytes that are not text in this locale") from error
         try:
-            # The first call refuses unknown names and codecs that are not for text, such as hex. It needs some bytes,
-            # since Python decodes b"" without the codec. The second refuses codecs that cannot escape invalid bytes.
+            # This refuses unknown names, and codecs that are not for text, such as hex. It needs some bytes, since
+            # Python decodes b"" without the codec.
             b"\0\0\0\0".decode(self.encoding or "utf-8")
-            codecs.getincrementaldecoder(self.encoding or "utf-8")("surrogateescape").decode(b"")
         except (LookupError, ValueError) as error:
             raise ConfigError(
                 f"the encoding {self.encoding!r} is unknown: expected a name like windows-1252, gbk or utf-16"

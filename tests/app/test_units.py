@@ -18,7 +18,9 @@ cluster = own_cluster
 def five(code, *options):
     """Two new accounts, and a file that pays 5 between them."""
     firm, ann = open_account(code, *options), open_account(code, *options)
-    Path(f"{code}.csv").write_text(f"debit_account,credit_account,amount,currency\n{firm},{ann},5,{code}\n")
+    Path(f"{code}.csv").write_text(
+        f"id,debit_account,credit_account,amount,currency\nfive-{ann},{firm},{ann},5,{code}\n"
+    )
     return firm, ann
 
 
@@ -96,7 +98,7 @@ async def test_a_limited_token_reads_units_but_records_none(tmp_path):
 
 
 def test_a_contradiction_is_refused_although_the_cluster_answers_late(client, monkeypatch):
-    monkeypatch.setattr("raftpay.payment_files.run._OPTIONAL_QUERY_S_MAX", 1e-9)
+    monkeypatch.setattr("raftpay.payment_files.run.OPTIONAL_QUERY_S_MAX", 1e-9)
     client.set_unit("LATE", 2)
     five("LATE")
 

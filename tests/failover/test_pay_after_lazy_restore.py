@@ -5,14 +5,15 @@ import re
 import pytest
 
 from raftpay.errors import ConfigError
-from raftpay.payment_files import PayOptions, PayRun
+from raftpay.payment_files import Layout, PayOptions, PayRun
 from tests.backup.ledgers import batch
 from tests.failover.lazy_restores import BATCHES, Backup, running
 from tests.payment_files.back_office import HEADER
 from tests.payment_files.thread_worker import workers_on_threads
 from tests.server.cluster import run_scenario
 
-WAGES = HEADER + "alice,bob,10.00,EUR,Wage\nalice,bob,20.00,EUR,Bonus\n"
+WAGES = "Nr," + HEADER + "1,alice,bob,10.00,EUR,Wage\n2,alice,bob,20.00,EUR,Bonus\n"
+NEW = {"is_new": True, "layout": Layout(key="Nr")}
 
 
 @pytest.mark.usefixtures("in_process_nodes")
@@ -30,10 +31,11 @@ def test_wages_are_paid_and_copies_recognised_while_history_is_missing(tmp_path)
         async with running(config) as (cluster, client):
             await client.open_books()
             await client.admit_writes()
-            assert await pay("january.csv", WAGES) == 2
-            assert await pay("february.csv", WAGES, run="february") == 2
-            with pytest.raises(ConfigError, match=re.escape("shares payments with january.csv")):
-                await pay("longer.csv", WAGES + "alice,bob,30.00,EUR,Travel\n")
+            assert await pay("january.csv", WAGES, run="january", **NEW) == 2
+            with pytest.raises(ConfigError, match=re.escape("--run january, begun")):
+                await pay("february.csv", WAGES, run="february", **NEW)
+            assert await pay("february.csv", WAGES, run="february", is_again=True, **NEW) == 2
+            assert await pay("longer.csv", WAGES + "3,alice,bob,35.00,EUR,Travel\n", run="january") == 1
             assert all(node.replica.archive.is_partial for node in cluster.nodes.values())
 
     with workers_on_threads():

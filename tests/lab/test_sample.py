@@ -55,9 +55,9 @@ def test_there_are_salaries_rents_card_payments_and_refunds(tmp_path: Path) -> N
 @pytest.mark.parametrize("options", [SMALL, SampleOptions(accounts=40, payments=4000), SampleOptions(payments=0)])
 def test_every_payment_is_accepted_in_whatever_order(options: SampleOptions, tmp_path: Path) -> None:
     sample = write_sample(tmp_path, options)
-    account_form, payment_form = AccountForm(), PaymentForm("test")
-    accounts = [account_form.event(row, 0) for row in rows(sample.accounts)]
-    transfers = [payment_form.event(row, 0) for row in rows(sample.payments)]
+    account_form, payment_form = AccountForm(), PaymentForm()
+    accounts = [account_form.event(row) for row in rows(sample.accounts)]
+    transfers = [payment_form.event(row) for row in rows(sample.payments)]
     random.Random(3).shuffle(transfers)
     ledger = Ledger()
 
@@ -69,16 +69,15 @@ def test_every_payment_is_accepted_in_whatever_order(options: SampleOptions, tmp
 
 def test_limits_hold_even_if_no_salary_has_arrived(tmp_path: Path) -> None:
     sample = write_sample(tmp_path, SMALL)
-    form = PaymentForm("test")
+    form = PaymentForm()
     spent: dict[str, int] = defaultdict(int)
 
     for row in rows(sample.payments):
         if int(row["code"]) in (RENT, CARD):
-            spent[row["debit_account"]] += form.event(row, 0).amount or 0
+            spent[row["debit_account"]] += form.event(row).amount or 0
 
     limits = {
-        account.id: account.overdraft_limit
-        for account in (AccountForm().event(row, 0) for row in rows(sample.accounts))
+        account.id: account.overdraft_limit for account in (AccountForm().event(row) for row in rows(sample.accounts))
     }
     assert all(spent[person] <= limits[person] for person in spent)
 

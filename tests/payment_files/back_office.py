@@ -1,7 +1,6 @@
-"""An office that pays files through a scripted node, and the bills that it pays."""
+"""An office that pays files through a scripted node."""
 
 import csv
-import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -47,11 +46,6 @@ class Office:
         self.said = " ".join((printed.out + printed.err).split())
         return code
 
-    def answer(self) -> list[str]:
-        """The --rest CODE that was offered."""
-        (found,) = re.findall(r"--rest [0-9]+-[0-9a-f]+", self.said)
-        return str(found).split()
-
     def has(self, *names: str) -> list[int]:
         """What these accounts were paid, in euros."""
         return [account.credits_posted // 100 for account in self.node.ledger.lookup_accounts(names) if account]
@@ -72,14 +66,6 @@ def office(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch) -> I
         yield Office(node, tmp_path, capsys)
 
 
-def bills(first, end, reference="bill {}"):
-    return "".join(f"firm,ann,{euros},EUR,{reference.format(euros)}\n" for euros in range(first, end))
-
-
-def pay(office, name, lines=None, *flags):
-    office.path = office.path.with_name(f"{name}.csv")
-    return office.pay(lines and HEADER + lines, *flags)
-
-
-def paid(office):
-    return sorted(each.amount // 100 for each in office.node.ledger.lookup_transfers(office.node.created))
+def new_run(name, key="line"):
+    """The options that begin a run."""
+    return ["--run", name, "--new", "--key", key]

@@ -39,6 +39,8 @@ class Saved:
     data: bytes
     payments: list
     is_ordinary: bool
+    # The value of --encoding that the file needs, or "".
+    encoding: str = ""
 
 
 def number(minor, places, mark, group, *, is_trimmed=False, zeros=0):
@@ -110,4 +112,4 @@ def save(dice):
     encoding = dice.choice([encoding, encoding, "utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
     # A lone mark before three digits may be ambiguous.
     is_doubtful = any(each[-4:-3] in (".", ",") and sum(map(each.count, ".,' ")) == 1 for each in texts[:-1])
-    return Saved(text.encode(encoding), payments, not is_doubtful)
+    return Saved(text.encode(encoding), payments, not is_doubtful, "" if "utf-8" in encoding else encoding)

@@ -9,12 +9,15 @@ from raftpay.payment_files.formats import source_of
 
 
 def read(data, **options):
-    """The batches of a file f.csv."""
+    """The batches of a file f.csv. If it has neither ids nor a key, it is read as with --key line."""
     with tempfile.TemporaryDirectory() as folder:
         given = PayOptions(Path(folder, "f.csv"), **options)
         given.path.write_bytes(data)
         with copy_of(given) as copy:
-            return list(source_of(copy, given).batches(form_of(given, "test")))
+            source = source_of(copy, given)
+            if not (source.has_ids or source.key_names or source.is_message):
+                source.use_key(["line"])
+            return list(source.batches(form_of(given)))
 
 
 def events(batches):

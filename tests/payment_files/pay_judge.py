@@ -1,10 +1,10 @@
 """The judge of `raftpay pay`: a payer who follows what it prints to the letter, and a count of what the payees have.
 
-A story is drawn from a seed. There is one file, which lives for some months: it grows, is sorted, saved in another
-dialect or as a workbook, renamed, cut off, corrected.
+A story is drawn from a seed. There is one file, with ids or a key, which lives for some months: it grows, is sorted,
+saved in another dialect or as a workbook, renamed, corrected.
 The ledger refuses payments for reasons that go away. Requests and answers are lost, or
 arrive when everybody has gone; workers die, commands are interrupted, two run at once, and the payer forgets the flags
-that he gave, or gives those of last month. He knows one thing that no program can: which payments he means.
+that he gave. He knows one thing that no program can: which payments he means.
 
 After each command no payee may have more than is meant for him; when the payer believes that all is paid, each has it.
 All run on threads of one process, so a seed draws the same story, but not always the same moments.
@@ -26,7 +26,6 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from raftpay.errors import RaftpayError
@@ -58,9 +57,6 @@ class Line:
     cents: int
     forms: list[str]
     id: str = ""
-    # The ids that it had in this month, before somebody corrected it under a new one.
-    former_ids: list[str] = field(default_factory=list)
-    id_month: int = 0
     is_malformed: bool = False
 
     def cells(self) -> list[str]:
@@ -78,11 +74,6 @@ class Told:
     def says(self, part: str) -> bool:
         return part in self.text
 
-    def date_after(self, part: str) -> datetime:
-        found = re.search(re.escape(part) + r" (\d{4}-\d\d-\d\d \d\d:\d\d:\d\d)Z", self.text)
-        assert found, f"no date behind {part!r}: {self.text}"
-        return datetime.fromisoformat(found[1]).replace(tzinfo=UTC)
-
 
 @dataclass(slots=True)
 class Story:
@@ -98,11 +89,8 @@ class Story:
     month: int = 0
     has_ids: bool = False
     path: Path = field(init=False)
-    # Rows above the header, as the file was last saved.
-    titles: int = 0
     # As typed, with their values.
     flags: dict[str, str] = field(default_factory=dict)
-    month_began: datetime = field(default_factory=lambda: datetime.now(UTC))
     ids: Iterator[int] = field(default_factory=itertools.count)
     told: list[str] = field(default_factory=list)
     # Requests of this command that may still go wrong.
@@ -113,7 +101,7 @@ class Story:
     def __post_init__(self) -> None:
         self.dice = random.Random(self.seed)
         self.path = self.folder / "salaries.csv"
-        self.has_ids = self.dice.random() < 0.25
+        self.has_ids = self.dice.random() < 0.4
 
     # --- the ledger and its mishaps
 
@@ -159,22 +147,18 @@ class Story:
     def mean(self, line: Line) -> None:
         """From now on this line is a payment to make."""
         self.meant[line.payee] += line.cents
-        line.former_ids.clear()
-        if not line.id or self.dice.random() < 0.7:
-            line.id, line.id_month = f"id{next(self.ids)}", self.month
+        line.id = f"id{next(self.ids)}" if self.has_ids or not line.id else line.id
 
     def write(self) -> None:
         """Save the file, as this editor or that would."""
-        rows = [HEADER, *(line.cells() for line in self.file)]
-        if self.has_ids:
-            rows = [[name, *row] for name, row in zip(["id", *(line.id for line in self.file)], rows, strict=True)]
-        chance, self.titles = self.dice.random(), self.dice.choice([0, 0, 0, 2])
-        rows = [["Salaries"], []][: self.titles] + rows
+        rows = [["id" if self.has_ids else "Nr", *HEADER], *([line.id, *line.cells()] for line in self.file)]
+        chance = self.dice.random()
+        rows = [["Salaries"], []][: self.dice.choice([0, 0, 0, 2])] + rows
         if chance < 0.03:
             self.path.write_bytes(workbook(rows))
         elif chance < 0.3:
             rows = [[cell.replace(".", ",") for cell in row] for row in rows]
-            self.path.write_bytes(joined(self.dice, rows, ";", "\r\n").encode(self.dice.choice(["cp1252", "utf-16"])))
+            self.path.write_bytes(joined(self.dice, rows, ";", "\r\n").encode("utf-8-sig"))
         else:
             self.path.write_bytes(joined(self.dice, rows, ",", "\n").encode())
 
@@ -186,32 +170,13 @@ class Story:
         elif chance < 0.4:
             line = self.dice.choice(self.file)
             line.forms.append({"000123": "123", "bonus ": "bonus", "invioce 7": "invoice 7"}.get(line.forms[-1], "pay"))
-            if self.has_ids and self.dice.random() < 0.5 and self.is_known_without(line):
-                line.former_ids.append(line.id)
-                line.id, line.id_month = f"id{next(self.ids)}", self.month
         elif chance < 0.6:
             self.add(self.dice.randint(1, 2))
-        elif chance < 0.7 and not any(line.former_ids for line in self.file):
-            self.write()
-            copy = self.folder / f"salaries ({len(self.told)}).csv"
-            self.path = self.path.rename(copy)
-            return
-        elif chance < 0.8:
-            self.write()
-            whole = self.path.read_bytes()
-            # An upload that is not through.
-            self.path.write_bytes(whole[: self.dice.randint(len(whole) // 2, len(whole) - 1)])
-            self.tell("the file is cut off")
-            self.command()
-            self.check()
+        elif chance < 0.7:
+            self.path = self.path.rename(self.folder / f"salaries ({len(self.told)}).csv")
         else:
             return
         self.write()
-
-    def is_known_without(self, line: Line) -> bool:
-        """Whether the file is known by the id of another line; one whose ids are all new has new payments."""
-        others = [other.id for other in self.file if other is not line and not other.former_ids]
-        return self.path.name == "salaries.csv" and any(self.node.ledger.lookup_transfers(others))
 
     # --- the payer
 
@@ -259,7 +224,6 @@ class Story:
             deadline_s=0.3,
             patience_s=0.4,
             run=self.flags.get("--run", ""),
-            rest=self.flags.get("--rest", ""),
             is_retry="--retry-refused" in self.flags,
         )
         with contextlib.suppress(RaftpayError):
@@ -267,120 +231,51 @@ class Story:
 
     def follow(self, told: Told) -> bool:
         """Do what the command says. Returns whether it says that all is paid."""
-        if told.code in (0, 1, 6) and self.is_last_month(told):
-            return self.call_it_new()
-        if told.code in (0, 6):
-            return True
         if told.code == 2:
-            return self.decide(told)
-        if told.code == 1:
-            if told.says("--retry-refused"):
-                self.fix_file()
-                if "--run" in self.flags and self.dice.random() < 0.2:
-                    return self.name_anew()
-                self.flags["--retry-refused"] = ""
-                return False
-            if told.says("amount_invalid"):
-                return self.correct()
-            return self.give_new_ids()
-        if told.code not in (4, 5, 130):
+            self.decide(told)
+        elif told.code == 1 and re.search("account_not_found|exceeds_credits|id_already_failed", told.text):
+            self.fix_file()
+            self.flags["--retry-refused"] = ""
+        elif told.code == 1 and re.search("amount_invalid|line_malformed", told.text):
+            self.correct()
+            self.flags.pop("--skip-malformed", None)
+        elif told.code in (0, 1, 6):
+            # The only other rejections are of lines that were paid with another reference, or from another file.
+            return True
+        elif told.code not in (4, 5, 130):
             raise Injustice(f"exit code {told.code}")
-        # The same command again, or what he remembers of it.
-        chance = self.dice.random()
-        if chance < 0.3:
+        elif self.dice.random() < 0.3:
             self.flags.clear()
-        elif chance < 0.5 and "--run" in self.flags:
-            return self.name_anew()
         return False
 
-    def name_anew(self) -> bool:
-        """As a script does that names each attempt."""
-        self.flags["--run"] = f"month {self.month} at {len(self.told)}"
-        return False
-
-    def is_last_month(self, told: Told) -> bool:
-        """Whether the payments that it speaks of cannot be those that are meant now."""
-        if told.says("All of this file was paid by"):
-            return told.date_after("was paid by") < self.month_began
-        is_repeat = told.says("No payment was made now") and not told.says("already paid 0")
-        return is_repeat and told.date_after(", since") < self.month_began
-
-    def call_it_new(self) -> bool:
-        if self.has_ids:
-            return self.give_new_ids()
-        self.flags = {"--run": f"month {self.month}"}
-        return False
-
-    def give_new_ids(self) -> bool:
-        """New ids for lines whose ids are those of another month's payments; if there are none, all is well."""
-        old = [line for line in self.file if line.id_month < self.month]
-        for line in old:
-            line.id, line.id_month = f"id{next(self.ids)}", self.month
-        self.write()
-        return not old
-
-    def correct(self) -> bool:
+    def correct(self) -> None:
         for line in self.file:
             line.is_malformed = False
         self.write()
-        return False
 
-    def decide(self, told: Told) -> bool:
-        if told.says("malformed line"):
+    def decide(self, told: Told) -> None:
+        name = f"month-{self.month}"
+        if told.says("it may be a total"):
+            self.dice.shuffle(self.file)
+            self.add(1)
+            self.write()
+        elif told.says("malformed line"):
             if self.dice.random() < 0.5:
-                return self.correct()
-            self.flags["--skip-malformed"] = ""
-            return False
-        if told.says("may be truncated") or told.says("is being written to"):
-            self.write()
-            return False
-        if told.says("again without --run"):
-            del self.flags["--run"]
-            return False
-        if told.says("leave out --rest"):
-            del self.flags["--rest"]
-            return False
-        if not any(map(told.says, ("is another version of", "shares payments with", "was stopped for another"))):
-            raise Injustice(f"what now? {told.text}")
-        if told.date_after(", started at") < self.month_began:
-            return self.call_it_new()
-        if told.says("nothing is left to pay"):
-            return True
-        answer = re.search(r"--rest (\S+) pays", told.text)
-        if answer:
-            self.flags["--rest"] = answer[1]
+                self.correct()
+            else:
+                self.flags["--skip-malformed"] = ""
+        elif told.says("begin a run") and told.says(f"--run {name}, begun"):
+            self.flags = {"--run": name}
+        elif told.says("begin a run") or self.flags.get("--run") != name:
+            self.flags = {"--run": name, "--new": "", "--key": "Nr"}
+        elif told.says("leave out --new"):
+            del self.flags["--new"]
+        elif told.says("add --again"):
+            self.flags["--again"] = ""
+        elif told.says("Give the whole list"):
+            self.correct()
         else:
-            self.put_back(told)
-        return False
-
-    def put_back(self, told: Told) -> None:
-        """Make paid lines say again what they said when they were paid."""
-        paid = re.findall(r"(?:paid as|paid and gone:) (\S+) to (\S+) ([0-9.]+) EUR '([^']*)'", told.text)
-        if not paid:
-            raise Injustice(f"which lines are to be put back? {told.text}")
-        if self.has_ids:
-            for reference, paid_id in re.findall(r"(?:paid as|paid and gone:)[^']*'([^']*)', id ([^\s;]+)", told.text):
-                for line in self.file:
-                    if paid_id in (line.id, *line.former_ids):
-                        line.id = paid_id
-                        line.forms.append(reference)
-            self.write()
-            return
-        # Only lines that are not paid as they stand may be others in disguise.
-        numbers = re.findall(r"line (\d+), (?:not paid|altered):", told.text)
-        unpaid = [self.file[int(number) - 2 - self.titles] for number in numbers]
-        changed = list[Line]()
-        for payer, payee, amount, reference in paid:
-            wanted = [payer, payee, amount, "EUR"]
-            for line in unpaid:
-                # The colleague's editor may have taken the zeros off.
-                is_form = reference in line.forms[:-1] or line.forms[-1] == f"000{reference}"
-                is_it = line not in changed and line.cells()[:4] == wanted and is_form
-                if is_it and line.forms[-1] != reference:
-                    line.forms.append(reference)
-                    changed.append(line)
-                    break
-        self.write()
+            raise Injustice(f"what now? {told.text}")
 
     def fix_file(self) -> None:
         """Take away the reasons for which the ledger refuses."""
@@ -407,10 +302,8 @@ class Story:
             self.mean(line)
         if not self.file or self.dice.random() < 0.5:
             self.add(self.dice.randint(1, 6))
-        if self.dice.random() < 0.7:
-            self.flags.clear()
+        self.flags.clear()
         self.node.ahead_ns = self.month * MONTH_NS
-        self.month_began = datetime.now(UTC) + timedelta(days=30 * self.month, seconds=-2)
         self.tell(f"month {self.month}")
         self.write()
 

@@ -1,10 +1,11 @@
-"""With --key COLUMN --run NAME, each key is paid at most once under that name."""
+"""With --run NAME --new --key COLUMN, each key is paid at most once under that name."""
 
 import json
 import re
 import shlex
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from itertools import count
 
 import pytest
 import xlsxwriter
@@ -13,10 +14,12 @@ from raftpay.errors import ConfigError
 from raftpay.payment_files import Layout, Noun, PayOptions, check_file, pay_file
 from raftpay.payment_files.register import FileRegister
 from tests.manual import ROOT
-from tests.payment_files.back_office import DAY_NS, HEADER
+from tests.payment_files.back_office import DAY_NS, HEADER, new_run
 from tests.payment_files.file_reader import events, read, rejections
+from tests.payment_files.scripted_node import Fate
 
-KEYED = ("--key", "Nr", "--run", "2026-12")
+KEYED = new_run("2026-12", "Nr")
+LATER = ("--run", "2026-12")
 TOP = "Nr," + HEADER
 ANN = "17,firm,ann,100,EUR,Wage\n"
 BOB = "18,firm,bob,200,EUR,Wage\n"
@@ -36,12 +39,12 @@ def ids(text, key="Nr", run="2026-12"):
 
 @pytest.mark.parametrize("days", [0, 7, 4000])
 @pytest.mark.parametrize("name", ["wages", "wages (1)"])
-@pytest.mark.parametrize("files", [[CHO + BOB + ANN], [ANN, BOB + CHO], [CHO, ANN + CHO]])
+@pytest.mark.parametrize("files", [[CHO + BOB + ANN], [CHO, BOB + ANN], [CHO, ANN + CHO + BOB]])
 def test_a_sorted_split_or_longer_file_pays_only_its_new_keys(office, days, name, files):
     assert pay(office, "wages", ANN + BOB, *KEYED) == 0
     office.node.ahead_ns = days * DAY_NS
 
-    assert [pay(office, name, lines, *KEYED) for lines in files] == [0] * len(files)
+    assert [pay(office, name, lines, *LATER) for lines in files] == [0] * len(files)
     assert office.has("ann", "bob", "cho") == [100, 200, 300]
 
 
@@ -64,26 +67,20 @@ def test_the_example_of_the_manual_pays_everybody_once(office, monkeypatch, proc
 
 def test_the_summary_counts_the_keys_that_were_paid_before(office):
     pay(office, "wages", ANN + BOB, *KEYED)
-    assert "key of its own" not in office.said
+    assert "of its own" not in office.said
 
-    assert pay(office, "more", ANN + BOB + CHO, *KEYED) == 0
+    assert pay(office, "more", ANN + BOB + CHO, *LATER) == 0
     assert "2 keys were paid before under --run 2026-12, and not again." in office.said
-    assert "A second payment needs a key of its own." in office.said
+    assert "A second payment needs a key or a run of its own." in office.said
 
 
 def test_the_same_file_again_is_already_done(office):
     pay(office, "wages", ANN, *KEYED)
 
     assert office.pay(None, *KEYED) == 6
-    assert "A second payment needs a key of its own. Another period needs a --run name of its own." in office.said
-
-
-def test_the_same_file_under_another_name_of_the_run_is_other_payments(office):
-    pay(office, "wages", ANN, *KEYED)
-
-    assert office.pay(None, "--key", "Nr", "--run", "2027-01") == 0
-    assert office.pay(None, *KEYED) == 6
-    assert office.has("ann") == [200]
+    assert (
+        "A second payment needs a key or a run of its own. Another period needs a --run name of its own." in office.said
+    )
 
 
 @pytest.mark.parametrize(
@@ -97,22 +94,22 @@ def test_the_same_file_under_another_name_of_the_run_is_other_payments(office):
 def test_a_changed_line_under_a_paid_key_is_reported_and_not_paid(office, changed, result):
     pay(office, "first", ANN, *KEYED)
 
-    assert pay(office, "salaries", changed + CHO, *KEYED, "--retry-refused") == 1
+    assert pay(office, "salaries", changed + CHO, *LATER, "--retry-refused") == 1
     ((line, _, reported, _, advice),) = office.report()
     assert (line, reported.removesuffix("_id")) == ("2", result)
-    assert "pay only the difference, with a key of its own" in advice
+    assert "pay only the difference" in advice
     assert office.has("ann", "bob", "cho") == [100, 0, 300]
 
 
 def test_a_refused_key_is_retried_from_any_file_and_paid_once(office):
     owed = "17,poor,ann,5,EUR,Wage\n"
     assert pay(office, "salaries", owed + BOB, *KEYED) == 1
-    assert "with --retry-refused, and with the same --key and --run" in office.report()[0][4]
+    assert "with --retry-refused, and with the same --run" in office.report()[0][4]
     office.fund()
     office.node.ahead_ns = 200 * DAY_NS
 
-    assert pay(office, "rest", owed, *KEYED) == 1
-    assert pay(office, "rest", owed, *KEYED, "--retry-refused") == 0
+    assert pay(office, "rest", owed, *LATER) == 1
+    assert pay(office, "rest", owed, *LATER, "--retry-refused") == 0
     assert pay(office, "salaries", owed + BOB, *KEYED, "--retry-refused") == 0
     assert office.has("ann", "bob") == [5, 200]
 
@@ -199,14 +196,13 @@ def test_a_key_that_a_workbook_shows_as_another_one_is_malformed(tmp_path, proce
 @pytest.mark.parametrize(
     ("text", "flags", "message"),
     [
-        (TOP + ANN, ["--key", "Nr"], "--key needs --run"),
-        (TOP + ANN, [*KEYED, "--rest", "1-abcd"], "leave out --rest"),
+        (TOP + ANN, ["--key", "Nr"], "--run NAME --new --key Nr"),
         (TOP + ANN, ["--key", "Nummer", "--run", "a"], "--key Nummer, but the header has only Nr, debit_account"),
         (TOP + ANN, ["--key", "amount", "--run", "a"], "a corrected amount would be paid again"),
         ("Nr," + TOP + "1," + ANN, KEYED, "a name that no other column has"),
         ("id," + TOP + "a," + ANN, KEYED, "remove or rename that column instead"),
         ("id," + HEADER + ANN, ["--key", "id", "--run", "a"], "has a column of ids"),
-        ("<?xml version='1.0'?><Document/>", KEYED, "--run, --key and --rest are for tables"),
+        ("<?xml version='1.0'?><Document/>", KEYED, "--run and --key are for tables"),
     ],
 )
 def test_a_key_that_cannot_identify_the_payments_is_refused(office, text, flags, message):
@@ -228,85 +224,213 @@ def test_a_profile_and_the_options_of_a_program_give_the_key_too(office, setting
 
     assert pay(office, "longer", ANN + BOB, "--profile", str(profile), "--run", "2026-12") == 0
     office.path.write_text(TOP + ANN + BOB + CHO)
-    summary = pay_file(PayOptions(office.path, [office.node.address], run="2026-12", layout=Layout(key="Nr")))
+    summary = pay_file(PayOptions(office.path, [office.node.address], run="2026-12"))
 
     assert (summary.created, summary.exists) == (1, 2)
     assert office.has("ann", "bob", "cho") == [100, 200, 300]
 
 
-@pytest.mark.parametrize(
-    ("first", "second", "used"),
-    [
-        (["--key", "Nr"], ["--key", "Nr", "--key", "reference"], "--key nr"),
-        (["--key", "Nr"], [], "--key nr"),
-        ([], ["--key", "Nr"], "no --key"),
-    ],
-)
-def test_a_name_cannot_change_its_key(office, first, second, used):
-    pay(office, "wages", ANN, "--run", "2026-12", *first)
+@pytest.mark.parametrize("second", [["--key", "Nr", "--key", "reference"], ["--key", "line"], ["--map", "id=Nr"]])
+def test_a_name_cannot_change_its_key(office, second):
+    pay(office, "wages", ANN, *KEYED)
     office.node.ahead_ns = 400 * DAY_NS
 
-    assert pay(office, "other", BOB + ANN, "--run", "2026-12", *second) == 2
-    assert f"--run 2026-12 was begun with {used}, and nothing was sent" in office.said
+    assert pay(office, "other", BOB + ANN, *LATER, *second) == 2
+    assert "with --key nr, and nothing was sent" in office.said
     assert office.has("ann", "bob") == [100, 0]
 
 
-def test_a_name_with_ids_cannot_get_a_key(office):
-    office.pay("id," + HEADER + ANN, "--run", "2026-12")
+@pytest.mark.parametrize("flags", [LATER, KEYED])
+def test_a_name_with_ids_cannot_get_a_key(office, flags):
+    office.pay("id," + HEADER + ANN, *LATER)
 
-    assert pay(office, "other", ANN, *KEYED) == 2
-    assert "was begun with no --key" in office.said
+    assert pay(office, "other", ANN, *flags) == 2
+    assert "was begun without a key" in office.said
 
 
-@pytest.mark.parametrize(("first_key", "second_key"), [((), "Nr"), ("Nr", ()), ("Nr", "credit_account")])
-def test_of_two_keys_that_begin_a_name_at_once_only_one_pays(office, monkeypatch, first_key, second_key):
-    def run(name, lines, key):
+@pytest.mark.parametrize(
+    ("second_run", "second_key", "lines", "message"),
+    [
+        ("2026-12", "credit_account", ANN, "with --key nr"),
+        ("2026-12", "Nr", BOB + ANN, "with another file"),
+        ("2026-12b", "Nr", ANN, "this very file was begun before"),
+    ],
+)
+def test_of_two_commands_that_begin_at_once_only_one_pays(office, monkeypatch, second_run, second_key, lines, message):
+    def begin(name, lines, run, key):
         path = office.path.with_name(name)
         path.write_text(TOP + lines)
-        return pay_file(PayOptions(path, [office.node.address], run="2026-12", layout=Layout(key=key)))
+        return pay_file(PayOptions(path, [office.node.address], run=run, is_new=True, layout=Layout(key=key)))
 
-    begin = FileRegister.begin
+    write = FileRegister.write_together
 
-    async def begin_second(register, *arguments):
-        monkeypatch.setattr(FileRegister, "begin", begin)
+    async def write_second(register, records):
+        monkeypatch.setattr(FileRegister, "write_together", write)
         with ThreadPoolExecutor() as pool:
-            pool.submit(run, "first.csv", ANN, first_key).result()
-        return await begin(register, *arguments)
+            pool.submit(begin, "first.csv", ANN, "2026-12", "Nr").result()
+        await write(register, records)
 
-    monkeypatch.setattr(FileRegister, "begin", begin_second)
+    monkeypatch.setattr(FileRegister, "write_together", write_second)
 
-    with pytest.raises(ConfigError, match="was begun with"):
-        run("second.csv", BOB + ANN, second_key)
+    with pytest.raises(ConfigError, match=message):
+        begin("second.csv", lines, second_run, second_key)
     assert office.has("ann", "bob") == [100, 0]
 
 
-@pytest.mark.parametrize(("name", "message"), [("wages", "give the same --key and --run"), ("copy", "shares payments")])
-def test_the_safety_net_stops_whoever_forgets_both_options(office, name, message):
-    pay(office, "wages", ANN + BOB, *KEYED)
+@pytest.mark.parametrize(
+    ("flags", "problem", "command"),
+    [
+        ([], "it has no column of ids", "--run NAME --new --key COLUMN"),
+        (["--run", "2026-1"], "no run is called 2026-1", "--run 2026-1 --new --key COLUMN"),
+        (["--run", "2027-01", "--new"], "a new run needs a key", "--run 2027-01 --new --key COLUMN"),
+    ],
+)
+def test_a_file_without_a_run_is_told_the_command_the_keys_and_the_latest_runs(office, flags, problem, command):
+    pay(office, "december", ANN, *KEYED)
 
-    assert pay(office, name, BOB + ANN + CHO) == 2
-    assert message in office.said
+    assert office.pay("Personalnummer," + HEADER + ANN + BOB, *flags) == 2
+    assert problem in office.said
+    assert f"raftpay pay {office.path} {command}" in office.said
+    assert re.search(r"--run 2026-12, begun \S+ \S+ with december.csv", office.said)
+    assert office.has("ann", "bob") == [100, 0]
 
 
-def test_a_keyed_file_needs_no_search(office):
+@pytest.mark.parametrize(
+    ("text", "keys"),
+    [
+        ("Emp,Brutto,Name,No," + HEADER + "7,9.00,Ann,1,firm,ann,5,EUR,R-1\n", ["Emp", "credit_account", "line"]),
+        ("Emp,Team," + HEADER + "7,,firm,ann,5,EUR,a\n07,x,firm,ann,6,EUR,b\n", ["line"]),
+        (
+            "Day," + HEADER + "2027-01-04,firm,ann,5,EUR,\n2027-01-04,firm,bob,6,EUR,\n2027-01-05,firm,ann,7,EUR,\n",
+            ["Day", "credit_account", "line"],
+        ),
+    ],
+    ids=["one line", "nothing is unique", "a pair"],
+)
+def test_only_keys_that_are_unique_and_stable_are_offered(office, text, keys):
+    assert office.pay(text) == 2
+    assert re.findall(r"--key (\w+)", office.said.partition("These could serve")[2]) == keys
+
+
+def test_a_run_that_another_file_began_is_not_begun_again(office):
+    pay(office, "wages", ANN, *KEYED)
+
+    assert pay(office, "wages", ANN + BOB, *KEYED) == 2
+    assert "leave out --new" in office.said
+    assert office.has("bob") == [0]
+
+
+@pytest.mark.usefixtures("no_retries")
+@pytest.mark.parametrize("key", ["Nr", "line"])
+def test_a_script_can_repeat_its_command_after_an_interruption_at_any_request(office, key):
+    office.node.are_notes_scripted = True
+    for month in count(1):
+        flags = [*new_run(f"month {month}", key), "--again", "--batch", "1", "--patience", "0.05"]
+        last = office.node.requests + month
+        office.node.script = lambda number, last=last: Fate.ANSWER if number < last else Fate.INVALID
+        code = pay(office, "wages", ANN + BOB, *flags)
+        office.node.script = lambda _: Fate.ANSWER
+
+        assert office.pay(None, *flags, "--patience", "20") == (0 if code else 6)
+        assert office.has("ann", "bob") == [100 * month, 200 * month]
+        if not code:
+            break
+    assert month > 10
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        new_run("2026-1", "Nr"),
+        [*new_run("2026-1", "line"), "--encoding", "utf8", "--decimal", "."],
+        ["--run", "bonus"],
+        ["--map", "id=Nr"],
+    ],
+    ids=["another name", "other options", "another run that has begun", "as ids"],
+)
+def test_a_paid_file_is_paid_with_other_ids_only_with_again(office, flags):
+    pay(office, "bonus", CHO, *new_run("bonus", "Nr"))
+    pay(office, "wages", ANN, *KEYED)
+
+    assert office.pay(None, *flags) == 2
+    assert "--run 2026-12, begun" in office.said
+    assert [office.pay(None, *flags, "--again"), office.pay(None, *flags), office.pay(None, *LATER)] == [0, 6, 6]
+    assert office.has("ann") == [200]
+
+
+def test_a_run_by_line_takes_only_its_own_file_however_the_encoding_is_spelt(office):
+    office.path.write_bytes((HEADER + "firm,ann,1,EUR,März\nfirm,ann,7,EUR,Mai\n").encode("cp1252"))
+
+    assert office.pay(None, *new_run("june"), "--encoding", "cp1252") == 0
+    assert "--key line pays this very file once, and cannot" in office.said
+    assert office.pay(None, "--run", "june", "--encoding", "Windows-1252") == 6
+    assert office.pay(HEADER + "firm,bob,2,EUR,\nfirm,ann,1,EUR,März\nfirm,ann,7,EUR,Mai\n", "--run", "june") == 2
+    assert "takes only its first file" in office.said
+    assert office.has("ann", "bob") == [8, 0]
+
+
+def test_a_new_account_beside_a_paid_line_stops_a_run_by_account(office):
+    layout = ["--set", "debit_account=firm", "--set", "currency=EUR"]
+    assert office.pay("Konto,Betrag\nann,1\nbob,2\n", *layout, *new_run("june", "credit_account")) == 0
+    assert "cannot notice that a paid person has a new account" in office.said
+
+    assert office.pay("IBAN,Betrag\nann,1\ncho,2\n", *layout, "--run", "june") == 2
+    assert "has some paid keys of salaries.csv (line 2), but lacks others (paid to bob)" in office.said
+    assert office.has("ann", "bob", "cho") == [1, 2, 0]
+
+
+def test_a_key_that_a_retry_has_paid_counts_in_the_whole_list(office):
+    pay(office, "wages", ANN + "18,poor,bob,2,EUR,Wage\n", *KEYED)
+    office.fund()
+    office.pay(None, *LATER, "--retry-refused")
+
+    assert pay(office, "renumbered", ANN + "81,poor,bob,2,EUR,Wage\n", *LATER) == 2
+    assert office.has("bob") == [2]
+
+
+def test_the_same_file_in_another_encoding_does_not_get_other_keys(office):
+    office.path.write_bytes((TOP + ANN.replace("17", "Kovačić")).encode("cp1250"))
+    office.pay(None, *KEYED, "--encoding", "cp1252")
+
+    assert office.pay(None, *KEYED, "--encoding", "cp1250") == 2
+    assert "had other keys when it was begun" in office.said
+    assert office.has("ann") == [100]
+
+
+@pytest.mark.parametrize("flags", [LATER, [*LATER, "--skip-malformed"], [*LATER, "--check"]])
+@pytest.mark.parametrize("respelt", ["04.01.2027", "1/4/27", "2027/01/04", "4.1.27 0:00", "04-Jan-27", "Jan 27"])
+def test_a_date_that_a_spreadsheet_has_respelt_stops_the_file(office, respelt, flags):
+    pay(office, "days", ANN.replace("17", "2027-01-04"), *KEYED)
+
+    assert pay(office, "days", BOB + ANN.replace("17", respelt), *flags) == 2
+    assert f"line 3: the key 'Nr' is {respelt}, a date" in office.said
+    assert office.has("ann", "bob") == [100, 0]
+
+
+def test_runs_are_paid_and_refused_while_history_is_missing(office):
     pay(office, "wages", ANN, *KEYED)
     office.node.ahead_ns = 30 * DAY_NS
     office.node.lacks_history = True
 
-    assert pay(office, "more", ANN + BOB, *KEYED) == 0
-    assert office.has("ann", "bob") == [100, 200]
+    assert pay(office, "more", ANN + BOB, *LATER) == 0
+    assert pay(office, "january", CHO) == 2
+    assert "the cluster cannot list them now" in office.said
+    assert office.pay(None, *new_run("2027-01", "Nr")) == 0
+    assert office.has("ann", "bob", "cho") == [100, 200, 300]
 
 
 @pytest.mark.parametrize(
     ("text", "flags", "guarantee", "sentence"),
     [
         ("id," + HEADER + ANN, [], "ids", "Guarantee: each id is paid at most once"),
-        (TOP + ANN, KEYED, "key", "Guarantee: each key is paid at most once under this --run name"),
-        (TOP + ANN, ["--run", "2026-12"], "run", "files with this --run name are compared at any age"),
-        (TOP + ANN, [], "file", "only a safety net stops an edited copy"),
+        (TOP + ANN, ["--key", "Nr"], "key", "Guarantee: each key is paid at most once under this --run name"),
+        (TOP + ANN, LATER, "key", "key from 'Nr'"),
+        (TOP + ANN, [], "none", "These could serve: --key credit_account, which cannot notice"),
     ],
 )
 def test_check_says_which_guarantee_applies(office, text, flags, guarantee, sentence):
+    pay(office, "wages", BOB, *KEYED)
+
     assert office.pay(text, "--check", *flags) == 0
     assert sentence in office.said
 

@@ -1,130 +1,156 @@
-"""Files that the real code of older releases has paid or begun keep protecting, and the reverse."""
+"""No upgrade pays a file twice. The real code of an earlier release begins each file, and the present code gets it."""
+
+import functools
 
 import pytest
 
 from raftpay.ledger import CreateTransfers, Transfer
-from tests.payment_files.back_office import DAY_NS, HEADER, bills, paid, pay
+from raftpay.payment_files import first_build
+from tests.payment_files.back_office import DAY_NS, HEADER, new_run
 from tests.payment_files.scripted_node import Fate
-from tests.releases.table import Release, unpack
+from tests.releases.table import RELEASES, unpack
 
-SKIP = "--skip-malformed"
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("commit", ["ca7468e", "7b0d09e"])
-def test_a_week_that_two_releases_pay_in_turns_is_paid_once(office, tmp_path, commit):
-    code, node = unpack(Release(commit), tmp_path / "old"), office.node
-    (tmp_path / "monday.csv").write_text(HEADER + bills(1, 4))
-    (tmp_path / "tuesday.csv").write_text(HEADER + bills(4, 7))
-
-    def pay_as_then(*names):
-        code.run(tmp_path, ["commands", [f"--address {node.address} pay {name}.csv --batch 1" for name in names]])
-
-    node.script = lambda _: Fate.ANSWER if len(node.created) < 5 else Fate.INVALID
-    pay_as_then("monday", "tuesday")
-    node.script = lambda _: Fate.ANSWER
-    assert paid(office) == [1, 2, 3, 4, 5]
-
-    assert pay(office, "week", bills(1, 8, "corrected") + "poor,bob,8,EUR,\n") == 2
-    assert office.pay(None, *office.answer()) == 1
-    pay_as_then("tuesday", "week")
-    assert paid(office) == [1, 2, 3, 4, 5, 6, 7]
+FIRST_BUILD, V0_2, V0_11, V0_12 = "a4edf80", "a623c7f", "cf39f39", "696951d"
+LINES = ["firm,ann,1.00,EUR,Wage\n", "firm,bob,2.00,EUR,Wage\n", "firm,cho,4.00,EUR,März\n"]
+PLAIN = HEADER + "".join(LINES)
+NEW = new_run("december", "credit_account")
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("commit", ["cbb8d40", "d9bd1bd"])
+def numbered(column, *cells):
+    return f"{column},{HEADER}" + "".join(f"{cell},{line}" for cell, line in zip(cells, LINES, strict=True))
+
+
+@pytest.fixture(scope="session")
+def code_of(earlier_releases, tmp_path_factory):
+    releases = {release.commit: release for release in RELEASES}
+    return functools.cache(lambda commit: unpack(releases[commit], tmp_path_factory.mktemp(commit)))
+
+
+@pytest.fixture
+def pay_then(office, code_of):
+    def pay(commit, data, options="", *, paid_count=1):
+        """Let a release pay the office's file until the ledger has `paid_count` payments."""
+        node = office.node
+        office.path.write_bytes(data if isinstance(data, bytes) else data.encode())
+        node.script = lambda _: Fate.ANSWER if len(node.created) < paid_count else Fate.INVALID
+        if paid_count == len(LINES):
+            node.script = lambda _: Fate.ANSWER
+        line = f"--address {node.address} pay '{office.path.name}' --batch 1 {options}"
+        code_of(commit).run(office.path.parent, ["commands", [line]])
+        node.script = lambda _: Fate.ANSWER
+        assert len(node.created) == paid_count
+
+    return pay
+
+
+@pytest.mark.medium
 @pytest.mark.parametrize(
-    "text",
+    ("text", "then", "now"),
     [
-        pytest.param("credit_account,amount\nann,5.00\nbob,open\n", id="a malformed line"),
-        pytest.param("credit_account,amount,reference\nann,5.00,A\nsuma,5.00,B\nbob,5.00,C\n", id="a dropped payment"),
-        pytest.param("debit_account,amount\nfirm,5.00\nfirm,2.00\n,9.00\n", id="a paid total"),
-        pytest.param("credit_account,amount,reference\n" + "ann,5.00,A\nsuma,5.00,B\n" * 9, id="many disputed rows"),
+        pytest.param(numbered("id", "01", "02", "03"), "", [], id="ids"),
+        pytest.param(numbered("Nr", 1, 2, 3), "--key Nr --run june", ["--run", "june"], id="a key"),
+        pytest.param(numbered("Nr", 1, 2, 3), "--key Nr --run a/b", new_run("a/b", "Nr"), id="a script with --new"),
+        pytest.param(
+            numbered("Day", "1.6.2026", "2.6.2026", "3.6.2026"), "--key Day --run june", ["--run", "june"], id="dates"
+        ),
     ],
 )
-def test_a_copy_of_a_file_that_an_older_release_read_otherwise_is_not_paid_again(office, tmp_path, commit, text):
-    flags = ["--skip-malformed", "--set=currency=EUR", "--set=debit_account=firm"]
-    if "credit_account" not in text:
-        flags.append("--set=credit_account=ann")
-    (tmp_path / "june.csv").write_text(text)
-    command = f"--address {office.node.address} pay june.csv {' '.join(flags)}"
-    unpack(Release(commit), tmp_path / "old").run(tmp_path, ["commands", [command]])
-    before = paid(office)
-    office.node.ahead_ns = 30 * DAY_NS
+def test_a_file_with_ids_or_a_key_that_0_12_0_began_is_finished(office, pay_then, text, then, now):
+    pay_then(V0_12, text, then)
 
-    assert office.pay(text.replace("\n", "\r\n"), *flags) == 2
-    assert "shares payments with june.csv" in office.said
-    assert paid(office) == before != []
+    assert [office.pay(None, *now), office.pay(None, *now)] == [0, 6]
+    assert office.has("ann", "bob", "cho") == [1, 2, 4]
 
 
-def test_ids_that_were_paid_with_their_quotes_and_without_are_both_known(office):
-    office.apply(CreateTransfers([Transfer('="01"', "firm", "ann", 100), Transfer("02", "firm", "bob", 100)]))
-    lines = '="01",firm,ann,1,EUR,\n="02",firm,bob,1,EUR,\n="03",firm,cho,1,EUR,\n'
+def test_keys_that_0_12_0_has_read_in_another_encoding_are_not_paid_again(office, pay_then):
+    pay_then(
+        V0_12, numbered("Who", "Kovačić", "Horvat", "Novak").encode("cp1250"), "--key Who --run june --encoding cp1252"
+    )
 
-    assert [office.pay("id," + HEADER + lines), office.pay(None, "--retry-refused")] == [1, 1]
-    assert office.has("ann", "bob", "cho") == [1, 1, 1]
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("commit", ["d9bd1bd", "7e2534e"])
-@pytest.mark.parametrize("kind", ["a copy with many rows that now ask", "a correction"])
-def test_what_the_last_releases_paid_is_recognised_much_later(office, tmp_path, commit, kind):
-    lines = "".join(f"firm,{payee},1.00,EUR,Wage\nfirm,{payee},7.00,EUR,Lump sum\n" for payee in ["ann", "bob"] * 4)
-    lines += "firm,cho,open,EUR,Wage\n"
-    (tmp_path / "june.csv").write_text(HEADER + lines)
-    command = f"--address {office.node.address} pay june.csv --skip-malformed"
-    unpack(Release(commit), tmp_path / "old").run(tmp_path, ["commands", [command]])
-    assert office.has("ann", "bob") == [32, 32]
-    is_correction = kind == "a correction"
-    office.node.ahead_ns = (30 if is_correction else 100) * DAY_NS
-
-    assert pay(office, "later", lines.replace("open", "3") if is_correction else lines.replace(".00", " €"), SKIP) == 2
-    assert "shares payments with june.csv" in office.said
-    assert office.has("ann", "bob") == [32, 32]
+    assert office.pay(None, "--run", "june", "--encoding", "cp1250") == 2
+    assert "this very file was begun before, with other ids" in office.said
+    assert office.pay(None, "--run", "june", "--encoding", "windows-1252") == 0
+    assert office.has("ann", "bob", "cho") == [1, 2, 4]
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("commit", ["d9bd1bd", "7e2534e"])
-def test_a_row_that_an_earlier_release_has_paid_and_that_is_doubtful_now_does_not_stop_the_rest(
-    office, tmp_path, commit
-):
-    office.path.write_text(HEADER + "firm,ann,10,EUR,Wage\nfirm,ann,15,EUR,Lump sum\nfirm,bob,10,EUR,Wage\n")
-    office.node.script = lambda _: Fate.ANSWER if len(office.node.created) < 2 else Fate.INVALID
-    command = f"--address {office.node.address} pay {office.path.name} --batch 1"
-    unpack(Release(commit), tmp_path / "old").run(tmp_path, ["commands", [command]])
-    office.node.script = lambda _: Fate.ANSWER
-    assert office.has("ann", "bob") == [25, 0]
+def test_a_keyed_file_of_0_12_0_is_not_paid_under_a_misspelt_name(office, pay_then):
+    pay_then(V0_12, numbered("Nr", 1, 2, 3), "--key Nr --run 2026-06", paid_count=3)
 
-    assert office.pay() == 0
-    assert office.has("ann", "bob") == [25, 10]
+    for flags in (["--run", "2026-6"], new_run("2026-6", "Nr")):
+        assert office.pay(None, *flags) == 2
+        assert "by an earlier release with --run 2026-06" in office.said
+    assert office.has("ann", "bob", "cho") == [1, 2, 4]
 
 
-def test_a_file_with_further_invoices_is_resumed(office):
-    lines = "poor,ann,5,EUR,Rent\nfirm,bob,60,EUR,Total Energies 1\nfirm,bob,700,EUR,Total Energies 2\n"
-    assert pay(office, "bills", lines) == 1
-    office.fund()
+@pytest.mark.parametrize("paid_count", [1, 3], ids=["begun", "paid"])
+@pytest.mark.parametrize(
+    ("commit", "then"),
+    [
+        pytest.param(V0_12, "", marks=pytest.mark.medium),
+        (V0_12, "--run december"),
+        (V0_12, "--run '' --encoding UTF8"),
+        (V0_11, "--run june"),
+        (V0_2, ""),
+        (FIRST_BUILD, ""),
+        (FIRST_BUILD, "--run ''"),
+        (FIRST_BUILD, "--run december"),
+    ],
+)
+def test_any_other_file_is_refused_at_any_age(office, pay_then, commit, then, paid_count):
+    pay_then(commit, PLAIN, then, paid_count=paid_count)
+    office.node.ahead_ns = 400 * DAY_NS
 
-    assert office.pay(None, "--retry-refused") == 0
-    assert paid(office) == [5, 60, 700]
+    assert [office.pay(None, *flags) for flags in ([], NEW[:2], NEW, new_run("december"))] == [2, 2, 2, 2]
+    assert "raftpay 0.12.0" in office.said
+    assert len(office.node.created) == paid_count
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("was_paid_apart", [False, True])
-def test_an_invoice_that_0_11_0_has_skipped_is_not_paid_by_a_rerun_without_a_question(office, tmp_path, was_paid_apart):
-    invoice = "firm,bob,700,EUR,Total Energies 2\n"
-    text = HEADER + "firm,ann,500,EUR,Rent\nfirm,bob,60,EUR,Total Energies 1\n" + invoice
-    office.path.write_text(text)
-    (tmp_path / "rest.csv").write_text(HEADER + invoice)
-    names = [office.path.name, "rest.csv"] if was_paid_apart else [office.path.name]
-    commands = [f"--address {office.node.address} pay {name} {SKIP}" for name in names]
-    unpack(Release("cf39f39"), tmp_path / "old").run(tmp_path, ["commands", commands])
-    assert office.has("bob") == [760 if was_paid_apart else 60]
+def test_a_copy_in_other_bytes_is_refused_at_any_age_and_equal_wages_need_again(office, pay_then):
+    pay_then(V0_12, PLAIN.encode("cp1252"), paid_count=3)
+    office.node.ahead_ns = 400 * DAY_NS
+    office.path = office.path.with_name("saved as UTF-8.csv")
 
-    assert office.pay(None, SKIP, "--retry-refused") == 2
-    assert "line 4 was skipped when this file was first run" in office.said
-    assert office.pay(text + "\n") == 2
-    if was_paid_apart:
-        assert "nothing is left to pay" in office.said
-    else:
-        assert office.pay(None, *office.answer()) == 0
-    assert office.has("ann", "bob") == [500, 760]
+    assert office.pay(PLAIN.replace(",", ";"), *NEW) == 2
+    assert "salaries.csv, begun" in office.said
+    assert office.pay(None, *NEW, "--again") == 0
+    assert office.has("ann", "bob", "cho") == [2, 4, 8]
+
+
+@pytest.mark.parametrize(
+    ("days", "name", "code"), [(89, "export.csv", 2), (92, "export.csv", 0), (400, "salaries.csv", 2)]
+)
+def test_a_new_run_asks_about_recent_files_and_unfinished_namesakes(office, pay_then, days, name, code):
+    pay_then(V0_12, PLAIN)
+    office.node.ahead_ns = days * DAY_NS
+    office.path = office.path.with_name(name)
+
+    assert office.pay(PLAIN.replace("2.00", "3.00"), *NEW) == code
+    if code:
+        assert "salaries.csv, begun" in office.said
+        assert office.pay(None, *NEW, "--unrelated") == 0
+    assert office.has("bob") == [3]
+
+
+@pytest.mark.parametrize("commit", [FIRST_BUILD, V0_2])
+def test_ids_that_were_paid_with_their_quotes_are_not_paid_without_them(office, pay_then, commit):
+    pay_then(commit, numbered("id", '="01"', '="02"', '="03"'))
+
+    assert office.pay() == 2
+    assert office.has("ann", "bob") == [1, 0]
+
+
+def test_a_reference_that_the_first_build_read_otherwise_does_not_hide_its_payment(office, pay_then):
+    pay_then(FIRST_BUILD, HEADER + 'firm, ann, 1.00, EUR, "Wage"\nfirm, bob, 2.00, EUR, "Wage"\n')
+
+    assert office.pay(None, *NEW) == 2
+    assert office.has("ann", "bob") == [1, 0]
+
+
+def test_a_late_batch_of_the_first_build_is_found_although_the_top_of_its_file_is_unpaid(office):
+    payments = [Transfer("", "firm", "ann", 10**6 + 100 * number, currency="EUR") for number in range(1300)]
+    ids = [first_build.id_of("salaries.csv", first_build.content_of(payment)) for payment in payments]
+    office.apply(CreateTransfers([Transfer(ids[n], "firm", "ann", payments[n].amount) for n in range(1150, 1250)]))
+    lines = "".join(f"firm,ann,{payment.amount // 100},EUR,\n" for payment in payments)
+
+    assert office.pay(HEADER + lines, *new_run("june")) == 2
+    assert "a file with its payment to ann" in office.said

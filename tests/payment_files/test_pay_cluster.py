@@ -56,6 +56,7 @@ def test_a_killed_parent_is_resumed_by_running_it_again(cluster: LocalCluster, t
     path = tmp_path / "no-ids.csv"
     path.write_text("".join(line.partition(",")[2] for line in made.payments.read_text().splitlines(keepends=True)))
     command = ["--config", str(cluster.config_path), "pay", str(path), "--workers", "2", "--batch", "20"]
+    command += ["--run", "june", "--new", "--key", "line"]
     with Client(cluster.addresses) as client:
         before = posted(client)
         parent = subprocess.Popen([sys.executable, "-m", "raftpay_cli", *command], stderr=subprocess.PIPE)
@@ -65,7 +66,7 @@ def test_a_killed_parent_is_resumed_by_running_it_again(cluster: LocalCluster, t
         parent.kill()
         parent.communicate(timeout=WAIT_S)
 
-    summary = pay_file(PayOptions(path, cluster.addresses, workers=2))
+    summary = pay_file(PayOptions(path, cluster.addresses, workers=2, run="june"))
 
     assert (summary.lines, summary.rejected) == (PAYMENTS, 0)
     assert summary.exists > 0

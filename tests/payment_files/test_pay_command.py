@@ -110,14 +110,12 @@ def test_a_report_of_lines_that_are_fixed_goes_away(
 ) -> None:
     path = payments(tmp_path, "x1,alice,bob,1.234,EUR")
     with opened(ScriptedNode()) as node:
-        command = ["--address", node.address, "pay", str(path)]
+        command = ["--address", node.address, "pay", str(path), "--run", "june"]
         first = run([*command, "--skip-malformed"])
         path.write_text(path.read_text().replace("1.234", "1.23"))
-        asked = run(command)
-        (answer,) = re.findall("--rest [0-9a-f-]+", capsys.readouterr().err)
-        second = run([*command, *answer.split()])
+        second = run(command)
 
-    assert (first, asked, second) == (1, 2, 0)
+    assert (first, second) == (1, 0)
     assert not (tmp_path / "payments.rejected.csv").exists()
 
 
@@ -158,6 +156,12 @@ def test_without_a_majority_the_exit_code_tells_whether_it_may_have_happened(
         (["payments.csv", "--batch", "9000"], "batch is 9000: expected 1 to 8190"),
         (["payments.csv"], "has 1 malformed line, and nothing was sent. The first is line 42"),
         (["payments.csv", "--own-currency", "EUR"], "EUR is an ISO 4217 currency, with 2 decimals, and not your own"),
+        (["payments.csv", "--exponent", "EUR=3"], "ISO 4217 gives EUR 2 decimals"),
+        (["payments.csv", "--exponent", "BTC"], "expected CODE=N"),
+        (["payments.csv", "--exponent", "BTC=19"], "expected 0 to 18"),
+        (["payments.csv", "--strict", "--skip-malformed"], "cannot be combined"),
+        (["payments.csv", "--run", ""], "--run is empty, perhaps because a variable is not set"),
+        (["payments.csv", "--new"], "--new needs --run"),
         (["payments.csv", "--report", "nowhere/r.csv"], "cannot be written in that folder"),
     ],
 )

@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.payment_files.clerk_story import ClerkStory
 from tests.payment_files.iso20022.message_story import MessageStory
 from tests.payment_files.pay_judge import judge
 
@@ -24,11 +23,3 @@ def test_a_payer_who_follows_the_answers_to_messages_pays_everybody_once() -> No
     stories = [judge(seed, MessageStory) for seed in range(12)]
 
     assert all(story.month for story in stories)
-
-
-@pytest.mark.long
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_a_clerk_who_merges_splits_and_corrects_files_pays_every_invoice_once() -> None:
-    told = " ".join(text for seed in range(10) for text in judge(seed, ClerkStory).told)
-
-    assert "shares payments with" in told

@@ -28,10 +28,10 @@ def on_threads() -> Iterator[None]:
 
 
 def payments(folder: Path, lines: int = LINES) -> Path:
-    """alice pays bob 0.01, 0.02, 0.03 …, without ids."""
+    """alice pays bob 0.01, 0.02, 0.03 …"""
     path = folder / "payments.csv"
-    rows = "".join(f"alice,bob,{number // 100}.{number % 100:02d},EUR\n" for number in range(1, lines + 1))
-    path.write_text("debit_account,credit_account,amount,currency\n" + rows)
+    rows = "".join(f"p{number},alice,bob,{number // 100}.{number % 100:02d},EUR\n" for number in range(1, lines + 1))
+    path.write_text("id,debit_account,credit_account,amount,currency\n" + rows)
     return path
 
 
@@ -87,7 +87,7 @@ def test_a_file_is_paid_and_paying_it_again_pays_nothing(processes, tmp_path: Pa
         again = pay_file(options(path, node))
 
         assert (first.created, first.exists, first.rejected, first.ending) == (LINES, 0, 0, "done")
-        assert (again.created, again.lines, again.ending) == (0, 0, "done_before")
+        assert (again.created, again.exists, again.ending) == (0, LINES, "done_before")
         assert first.totals["EUR"].amount_minor == paid_to_bob(node)
         assert_paid_once(node)
     assert [found.name for found in tmp_path.iterdir()] == ["payments.csv"]
@@ -110,8 +110,8 @@ def test_accounts_are_loaded_the_same_way(tmp_path: Path) -> None:
 def test_one_worker_keeps_the_order_of_the_file(tmp_path: Path) -> None:
     # Each account can pay on only what it has received by the line before.
     path = tmp_path / "chain.csv"
-    rows = "".join(f"a{number},a{number + 1},5.00,EUR\n" for number in range(40))
-    path.write_text("debit_account,credit_account,amount,currency\n" + rows)
+    rows = "".join(f"p{number},a{number},a{number + 1},5.00,EUR\n" for number in range(40))
+    path.write_text("id,debit_account,credit_account,amount,currency\n" + rows)
     limit = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
     with ScriptedNode(lambda number: Fate.DROP_BEFORE if number % 5 == 0 else Fate.ANSWER) as node:
         accounts = [Account("a0", "EUR"), *(Account(f"a{number}", "EUR", flags=limit) for number in range(1, 41))]
@@ -354,7 +354,7 @@ def test_a_file_is_paid_only_if_the_ledger_confirms_it_at_the_end(tmp_path: Path
 
 def test_nothing_is_sent_if_a_line_is_malformed(tmp_path: Path) -> None:
     path = payments(tmp_path)
-    path.write_text(path.read_text() + "alice,bob,1.234,EUR\nalice,bob\n")
+    path.write_text(path.read_text() + "x,alice,bob,1.234,EUR\ny,alice,bob\n")
     with opened(ScriptedNode()) as node:
         with pytest.raises(ConfigError) as error:
             pay_file(PayOptions(path, [node.address]))
@@ -366,7 +366,7 @@ def test_nothing_is_sent_if_a_line_is_malformed(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("on_threads")
 def test_answers_tell_when_and_how_much(tmp_path: Path) -> None:
     path = payments(tmp_path)
-    path.write_text(path.read_text() + "alice,nobody,1.00,EUR\n")
+    path.write_text(path.read_text() + "x,alice,nobody,1.00,EUR\n")
     with opened(ScriptedNode()) as node:
         paying = Paying(options(path, node))
         summary = paying.summary()

@@ -23,6 +23,7 @@ from raftpay.payment_files.formats.cell_display import UNCALCULATED, NumberCell,
 from raftpay.payment_files.formats.columns import TITLE_ROWS_MAX, ColumnMapping, find_header
 from raftpay.payment_files.formats.csv_reader import TableRow
 from raftpay.payment_files.formats.table import TableSource
+from raftpay.payment_files.ids import digest
 from raftpay.payment_files.options import PayOptions
 from raftpay.payment_files.spool import FileCopy
 
@@ -90,6 +91,8 @@ def open_workbook(copy: FileCopy, options: PayOptions) -> TableSource:
     hidden_notes = _check_shown(sheet, columns, options) if columns.is_likely else []
     skips_after = columns.line if options.layout.hidden == "skip" else None
     table = TableSource(copy, options, [replace(sheet, skips_after=skips_after)])
+    # Each sheet is a file of its own.
+    table.content = digest(f"{copy.content} {sheet.name}")
     among = f" of {len(visible)}" if len(visible) > 1 else ""
     table.understood.insert(0, f"workbook, sheet {sheet.name!r}{among}")
     table.understood += hidden_notes

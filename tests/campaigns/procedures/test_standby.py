@@ -1,12 +1,14 @@
 """Follows standby.md and leases.md, and the runbook's steps for a new backup key, at two running sites."""
 
 import re
+from dataclasses import replace
 
 from raftpay.admin.site import address_options
 from raftpay.config import load
+from raftpay.payment_files import Layout, PayOptions, pay_file
 from tests.campaigns.procedures import recovery_steps as steps
 from tests.campaigns.procedures.applications import pay_through
-from tests.campaigns.procedures.deployment import add_standby, deploy, wait_until
+from tests.campaigns.procedures.deployment import DEADLINE_S, add_standby, deploy, wait_until
 from tests.campaigns.procedures.pages import check_says, code
 
 GATEWAY = "https://host1:7300"
@@ -147,3 +149,29 @@ def let_the_standby_take_over(primary, standby, lost, new):
     reconcile = code("recover/after-a-loss.md#reconcile", "--old n1-old", ("--old ", "--old ../pay/"))
     assert "closed as reconciled" in standby.run(f"{reconcile.strip()} --yes").text
     standby.run("raftpay admit --yes")
+
+
+def test_a_payment_file_is_paid_once_through_a_switch(machines, make_target, tmp_path):
+    primary = deploy(machines, f"--backup {make_target()}")
+    standby = add_standby(primary)
+    configs = [load(site.folder / "cluster.toml") for site in (primary, standby)]
+    path = tmp_path / "wages.csv"
+    lines = "".join(f"{number},bank,ann,1.00,EUR\n" for number in range(1, 301))
+    path.write_text(f"Nr,debit_account,credit_account,amount,currency\n{lines}")
+    addresses = [address for config in configs for address in config.client_addresses]
+    options = PayOptions(path, addresses, batch=1, certificate=configs[0].certificate, patience_s=DEADLINE_S)
+    options = replace(options, run="june", is_new=True, layout=Layout(key="Nr"))
+    answers = []
+
+    def switch_after_ten_lines(answer):
+        answers.append(answer)
+        if len(answers) == 10:
+            switch = code("operate/standby.md#switch-over", "standby switch", ("switch", "switch --yes"))
+            standby.run(switch, on=machines.operator)
+
+    first = pay_file(options, on_acknowledged=switch_after_ten_lines)
+    again = pay_file(options)
+
+    assert (first.ending, first.lines, first.rejected, again.ending) == ("done", 300, 0, "done_before")
+    with standby.connect() as client:
+        assert client.lookup_accounts(["ann"])[0].credits_posted == 300 * 100 + len(primary.paid)

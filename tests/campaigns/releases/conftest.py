@@ -6,10 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaigns.releases import back_office
 from tests.releases.table import Code, Nodes, Release, unpack
-
-office = back_office.office
 
 
 @pytest.fixture(scope="session")

@@ -11,9 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from raftpay import Account, Transfer
+from raftpay import Account
 from raftpay.errors import ClientError
-from raftpay.ledger.internal_accounts import BENCH_PREFIX
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay_cli.exits import ExitCode
 from tests.campaigns.runbook.deployment import (
@@ -26,13 +25,15 @@ from tests.campaigns.runbook.deployment import (
     wait_for_status,
     wait_until,
 )
+from tests.campaigns.runbook.lazy_sites import (
+    FREQUENT_SNAPSHOTS,
+    X,
+    add_filling,
+    restore_without_history,
+)
 
 pytestmark = pytest.mark.long
 
-X = f"{BENCH_PREFIX}x"
-Y = f"{BENCH_PREFIX}y"
-AS_OPERATOR = "--certificate tls/client-operator.crt"
-FREQUENT_SNAPSHOTS = "[snapshot]\nlog_bytes_max = 262144\n"
 WITH_A_BUG = """
 import os, runpy
 os.environ["RAFTPAY_PURE"] = "1"
@@ -46,12 +47,6 @@ def apply(self, *given, right=Ledger.apply, **more):
 Ledger.apply = apply
 runpy.run_module("raftpay_cli", run_name="__main__")
 """
-
-
-def add_filling(client, number, **how):
-    """Make 2,000 transfers between internal accounts, which the relay leaves out."""
-    client.create_accounts([Account(X, "XTS"), Account(Y, "XTS")], **how)
-    client.create_transfers([Transfer(f"x{number:04}-{at:04}", X, Y, 1) for at in range(2000)], **how)
 
 
 def test_nodes_and_a_relay_return_and_a_payment_in_doubt_is_settled(site):
@@ -131,25 +126,7 @@ def test_a_recovery_gets_past_an_entry_that_no_node_can_apply(make_site):
 
 def test_history_arrives_once_the_nodes_can_read_the_backup(make_site):
     site = make_site(settings=FREQUENT_SNAPSHOTS).found()
-    numbers = count()
-    mount = site.folder / "mount"
-    mount.symlink_to(site.target)
-    restore = f"raftpay restore --from {mount.as_uri()} --identity backup.identity --lazy"
-    with connect() as client:
-        for _ in range(WindowSizes().segment_entries // 2000 + 1):
-            add_filling(client, next(numbers))
-
-        def has_sealed_history():
-            add_filling(client, next(numbers))
-            run(f"raftpay backup now --to {site.target.as_uri()} --config {site.folder}/n1/cluster.toml {AS_OPERATOR}")
-            return any(site.target.glob("history/*")) and "left to fetch" in run(f"{restore} --dry-run")
-
-        wait_until(has_sealed_history, "the backup has sealed history")
-    site.stop_old_cluster()
-    run(restore)
-    mount.unlink()
-    site.start_and_open()
-    wait_for_status("history_incomplete")
+    mount = restore_without_history(site)
 
     mount.symlink_to(site.target)
     for name in site.names:

@@ -1,4 +1,4 @@
-"""`raftpay pay --key` on three nodes with TLS and a backup, with a payer's token."""
+"""`raftpay pay` with a key, on three nodes with TLS and a backup, with a payer's token."""
 
 import json
 import subprocess
@@ -7,12 +7,14 @@ from pathlib import Path
 import pytest
 
 from raftpay import Account, AccountFlag
-from tests.campaigns.runbook.deployment import DEADLINE_S, RAFTPAY, connect, lines_of, run, wait_until
+from tests.campaigns.runbook.deployment import DEADLINE_S, RAFTPAY, connect, lines_of, run, wait_for_status, wait_until
+from tests.campaigns.runbook.lazy_sites import FREQUENT_SNAPSHOTS, restore_without_history
 
 pytestmark = pytest.mark.long
 
 HEADER = "Personalnummer,debit_account,credit_account,amount,currency,reference,pending\n"
-STAFF = range(1, 3001)
+STAFF = range(10_001, 13_001)
+NEW = ("--new", "--key", "Personalnummer")
 
 
 def write(name, numbers, *, payer="bank", pending=""):
@@ -22,14 +24,14 @@ def write(name, numbers, *, payer="bank", pending=""):
 
 
 def start(name, period, *flags):
-    options = ["--key", "Personalnummer", "--run", period, "--certificate", "tls/app.token", "--json", *flags]
+    options = ["--run", period, "--certificate", "tls/app.token", "--json", *flags]
     return subprocess.Popen([*RAFTPAY, "pay", name, *options], stdout=subprocess.PIPE, text=True)
 
 
 def finish(command):
     """Return the exit code, and the numbers of lines that were paid now and before."""
-    summary = json.loads(command.communicate(timeout=DEADLINE_S)[0])
-    return command.returncode, summary["created"], summary["exists"]
+    summary = json.loads(command.communicate(timeout=DEADLINE_S)[0] or "{}")
+    return command.returncode, summary.get("created"), summary.get("exists")
 
 
 def staff():
@@ -37,31 +39,30 @@ def staff():
         return client.lookup_accounts(["staff"])[0]
 
 
-@pytest.fixture
-def firm(site):
+def open_accounts():
     with connect() as client:
         poor = Account("poor", "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
         assert client.create_accounts([Account("staff", "EUR"), poor]).are_ok
-    return site
 
 
-def test_each_key_is_paid_once_through_a_kill_two_commands_at_once_a_retry_and_holds(firm):
+def test_each_key_is_paid_once_through_a_kill_two_commands_at_once_a_retry_and_holds(site):
+    open_accounts()
     write("wages.csv", STAFF)
-    killed = start("wages.csv", "january", "--batch", "1", "--workers", "2")
+    killed = start("wages.csv", "january", *NEW, "--batch", "1", "--workers", "2")
     wait_until(lambda: staff().credits_posted, "some wages are paid", pause_s=0.01)
     killed.kill()
     killed.communicate()
     assert staff().credits_posted < sum(STAFF)
 
     write("sorted.csv", reversed(STAFF))
-    write("part.csv", STAFF[1000:])
-    commands = [start(name, "january", "--batch", "50", "--workers", "3") for name in ("sorted.csv", "part.csv")]
+    flags = ("--batch", "50", "--workers", "3")
+    commands = [start("sorted.csv", "january", *flags), start("wages.csv", "january", *NEW, *flags)]
     assert [finish(command)[0] for command in commands] == [0, 0]
-    assert finish(start("wages.csv", "january")) == (0, 0, len(STAFF))
+    assert finish(start("wages.csv", "january", *NEW)) == (6, 0, len(STAFF))
     assert staff().credits_posted == sum(STAFF)
 
     write("bonus.csv", [1, 2], payer="poor")
-    assert finish(start("bonus.csv", "bonus")) == (1, 0, 0)
+    assert finish(start("bonus.csv", "bonus", *NEW)) == (1, 0, 0)
     run("raftpay transfer bank poor 100.00 --id funds")
     write("bonus again.csv", [2, 1, 4], payer="poor")
     commands = [start(name, "bonus", "--retry-refused") for name in ("bonus.csv", "bonus again.csv")]
@@ -69,36 +70,61 @@ def test_each_key_is_paid_once_through_a_kill_two_commands_at_once_a_retry_and_h
     assert staff().credits_posted == sum(STAFF) + 7
 
     write("holds.csv", [10, 20], pending="true")
-    assert finish(start("holds.csv", "advances")) == (0, 2, 0)
+    assert finish(start("holds.csv", "advances", *NEW)) == (0, 2, 0)
     write("more holds.csv", [40, 20, 10], pending="true")
     assert finish(start("more holds.csv", "advances")) == (0, 1, 2)
     assert staff().credits_pending == 70
 
 
-def test_keys_that_a_recovery_has_lost_are_paid_once_after_reconcile(firm):
+def test_keys_that_a_recovery_has_lost_are_paid_once_after_reconcile(site):
+    open_accounts()
     write("first.csv", STAFF[:10])
-    assert finish(start("first.csv", "january")) == (0, 10, 0)
-    firm.wait_for_backup()
-    firm.cut_off_backup()
-    write("second.csv", STAFF[5:20])
-    assert finish(start("second.csv", "january")) == (0, 10, 5)
-    assert finish(start("second.csv", "february")) == (0, 15, 0)
-    firm.stop_old_cluster()
-    firm.bring_back_backup()
-    for line in lines_of("Restore on your own machine", URL=firm.target.as_uri()):
+    assert finish(start("first.csv", "january", *NEW)) == (0, 10, 0)
+    site.wait_for_backup()
+    site.cut_off_backup()
+    write("second.csv", STAFF[:20])
+    assert finish(start("second.csv", "january")) == (0, 10, 10)
+    assert finish(start("second.csv", "february", *NEW, "--again")) == (0, 20, 0)
+    write("march.csv", STAFF[:5])
+    assert finish(start("march.csv", "march", *NEW)) == (0, 5, 0)
+    site.stop_old_cluster()
+    site.bring_back_backup()
+    for line in lines_of("Restore on your own machine", URL=site.target.as_uri()):
         run(line)
-    firm.start_and_open()
+    site.start_and_open()
+    write("early.csv", STAFF[:12])
+    assert finish(start("early.csv", "january"))[0] == 4
     assert staff().credits_posted == sum(STAFF[:10])
 
-    # The clerk repeats some of the lost keys before the operator reconciles.
-    write("early.csv", STAFF[8:12])
-    assert finish(start("early.csv", "january")) == (0, 2, 2)
+    # The clerk repeats some of the lost keys, and begins a lost run with another file, before the operator reconciles.
+    run("raftpay admit --yes")
+    assert finish(start("early.csv", "january")) == (0, 2, 10)
+    write("march again.csv", STAFF[:3])
+    assert finish(start("march again.csv", "march", *NEW)) == (0, 3, 0)
     (reconcile,) = lines_of("Reconcile")
     run(f"{reconcile} --yes")
 
     write("all.csv", STAFF[:21])
     assert finish(start("all.csv", "january")) == (0, 1, 20)
-    assert finish(start("second.csv", "february")) == (6, 0, 0)
-    assert staff().credits_posted == sum(STAFF[:21]) + sum(STAFF[5:20])
+    assert finish(start("second.csv", "february", *NEW)) == (6, 0, 20)
+    assert finish(start("march.csv", "march", *NEW)) == (6, 0, 5)
+    assert staff().credits_posted == sum(STAFF[:21]) + sum(STAFF[:20]) + sum(STAFF[:5])
     with connect() as client:
         assert not any(loss.is_open for loss in client.losses())
+
+
+def test_a_run_is_begun_and_corrected_while_a_lazy_restore_lacks_its_history(make_site):
+    site = make_site(settings=FREQUENT_SNAPSHOTS).found()
+    mount = restore_without_history(site)
+    run("raftpay admit --yes")
+    open_accounts()
+
+    write("wages.csv", STAFF[:10])
+    assert finish(start("wages.csv", "january", *NEW)) == (0, 10, 0)
+    write("corrected.csv", STAFF[:11])
+    assert finish(start("corrected.csv", "january")) == (0, 1, 10)
+    assert finish(start("wages.csv", "januar", *NEW))[0] == 2
+
+    wait_for_status("history_incomplete")
+    assert not mount.exists()
+    assert staff().credits_posted == sum(STAFF[:11])

@@ -233,7 +233,7 @@ def test_an_empty_file_is_loaded_if_that_is_allowed():
 
 
 def test_a_file_with_only_a_header_succeeds_with_a_warning():
-    Path("header-only.csv").write_text("debit_account,credit_account,amount,currency\n")
+    Path("header-only.csv").write_text("id,debit_account,credit_account,amount,currency\n")
 
     done = raftpay("pay", "header-only.csv")
 

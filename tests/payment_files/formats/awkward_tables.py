@@ -111,25 +111,3 @@ class AwkwardTable:
 
     def as_workbook(self):
         return workbook(self._grid(float))
-
-
-class TreacherousTable(AwkwardTable):
-    """Also has wrong totals with any label, totals whose accounts are filled down, and fees below the last total."""
-
-    def _add_rows(self):
-        super()._add_rows()
-        if self.rows[-1].kind in (Kind.TOTAL, Kind.WRONG_TOTAL) and self._chance(0.5):
-            fee = self._add_payment()
-            fee.kind, fee.cents = Kind.PAYMENT, 200
-            fee.cells |= dict.fromkeys(self._text_columns, "Bank fee")
-
-    def _add_total(self, payments):
-        label = self._dice.choice([*EXACT_LABELS, *OTHER_LABELS, "Total payments", "Summe Juni", "Week total"])
-        column = self._dice.choice(self._text_columns)
-        cells = {column: label, "currency": self._dice.choice(["", "EUR"])}
-        if label and self._chance(0.4):
-            cells |= {name: payments[-1].cells[name] for name in GIVEN} | {"id": f"p{len(self.rows)}"}
-        # It is right, is off by rounding, or still counts a line that was deleted.
-        error = self._dice.choice([0, 0, 0, 1, -1, 2500])
-        cents = sum(payment.cents for payment in payments) + error
-        self.rows.append(Row(Kind.WRONG_TOTAL if error else Kind.TOTAL, cells, cents))

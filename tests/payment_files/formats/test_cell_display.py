@@ -154,7 +154,6 @@ def test_a_number_format_shows(digits, code, shown):
 
 ORDINARY = {
     "bob": ("payee,amount,currency\nann,1.00,EUR\nbob,1.00,EUR\n", [100, 100]),
-    "a currency beside a total": ("payee,amount,currency\nann,1.00,EUR\nEUR,1.00,\n", [100]),
     "Total Ltd": ("name,payee,amount,currency\n" + "Total Ltd,t,1.00,EUR\n" * 2, [100, 100]),
     "noise": (f"payee,amount,currency\nann,{1050.10 - 1000},EUR\nTotal,50.1000000000033,\n", [5010]),
     "PayPal": ("Email/Phone,Amount,Currency code,Holler URL (deprecated)\na@example.com,1.00,EUR,\n", [100]),
@@ -185,9 +184,8 @@ PROFILE = {"map": {"credit_account": "Konto", "amount": "Netto"}, "set": {"debit
 def test_a_profile_waives_only_the_columns_that_it_names(column, good, bad):
     text = f"Konto;Netto;{column}\nann;1,00;{good}\ncho;2,00;{{}}\n"
 
-    assert len(payments(text.format(good), **PROFILE)) == 2
     assert len(payments(text.format(bad), **PROFILE, ignore=(column,))) == 2
-    with pytest.raises(ConfigError, match=f"line 3: the column '{column}' is not read, and has '{bad}'"):
+    with pytest.raises(ConfigError, match=f"'{column}'.* has .*'{bad}'"):
         payments(text.format(bad), **PROFILE)
 
 
@@ -211,7 +209,6 @@ ODD = [
     "316224000",
     "a",
     "ü" * 140,
-    "\udce4",
     "'␦d800",
     "\0",
     "closed",
@@ -228,9 +225,9 @@ def test_what_a_check_accepts_can_be_sent_and_is_well_formed_to_the_ledger(noun)
     )
     plain, answers = LINES[noun] | {"code": "", "metadata.k": ""}, []
     lines = [",".join((plain | {name: odd}).values()) + "\n" for name in plain for odd in ODD]
-    data = (",".join(plain) + "\n" + "".join(lines)).encode(errors="surrogateescape")
+    files = [(",".join(plain) + "\n" + line).encode() for line in lines]
 
-    for event in events(read(data, noun=noun, layout=Layout(encoding="utf-8"))):
+    for event in [event for data in files for event in events(read(data, noun=noun))]:
         sent = msgspec.msgpack.decode(msgspec.msgpack.encode(event), type=kind)
         accounts = CreateAccounts(
             [Account("a", "EUR"), Account("b", "EUR")] if kind is Transfer else [Account("x", "EUR")]

@@ -10,12 +10,13 @@ from hypothesis import strategies as st
 
 from raftpay.errors import ConfigError
 from raftpay.ledger import Account, AccountFlag, Transfer, TransferFlag
-from raftpay.payment_files import Layout, Noun, PayOptions, check_file
+from raftpay.payment_files import Noun, PayOptions, check_file
 from raftpay.payment_files.formats.csv_reader import RECORD_MAX, CsvReader
 from tests.payment_files.file_reader import events, read, rejections
 
 HEADER = b"id,debit_account,credit_account,amount,currency,code,reference,pending,timeout_s\n"
 GOOD_LINE = b"p1,alice,bob,12.34,EUR,7,Rent,,\n"
+OTHER_LINE = b"p2,alice,cho,5.00,EUR,7,Rent,,\n"
 
 
 def test_a_line_is_a_transfer_of_its_columns() -> None:
@@ -42,10 +43,10 @@ def test_columns_are_found_by_name_in_any_order_and_case() -> None:
         ((HEADER + GOOD_LINE * 2).replace(b"\n", b"\r\n"), [2, 3]),
         (b"\xef\xbb\xbf" + HEADER + GOOD_LINE, [2]),
         (HEADER + b"\n\n" + GOOD_LINE + b"\r\n,,,,,,,,\n" + GOOD_LINE, [4, 7]),
-        (HEADER + GOOD_LINE.replace(b"Rent", b'"Rent,\nNovember"') + GOOD_LINE, [2, 4]),
-        (HEADER + GOOD_LINE.replace(b"Rent", b'"Rent,\r\n""Nov"""') + GOOD_LINE, [2, 4]),
+        (HEADER + GOOD_LINE.replace(b"Rent", b'"Rent,\nNovember"') + OTHER_LINE, [2, 4]),
+        (HEADER + GOOD_LINE.replace(b"Rent", b'"Rent,\r\n""Nov"""') + OTHER_LINE, [2, 4]),
         (HEADER.replace(b"\n", b"\r\n") + GOOD_LINE.replace(b"alice", b'"alice"'), [2]),
-        (HEADER + GOOD_LINE.replace(b"Rent", b'5" pipe') + GOOD_LINE, [2, 3]),
+        (HEADER + GOOD_LINE.replace(b"Rent", b'5" pipe') + OTHER_LINE, [2, 3]),
         (HEADER, []),
     ],
     ids=["lf", "crlf", "bom", "blank", "newline", "quotes", "quoted", "stray quote", "no lines"],
@@ -87,11 +88,6 @@ DEFECTS = [
     (b"p1,alice,bob,1.00,EUR,,,,60\n", "timeout_reserved_for_pending_transfer", "pending is not true"),
     (b"p1,alice,bob,1.00\n", "line_malformed", "it has 4 fields, the header has 9"),
     (b"p1,alice,bob,1,000.00,EUR,,,,\n", "line_malformed", "10 fields, the header has 9: put a field that has a comma"),
-    (
-        b"p1,alice,bob,1.00,EUR,,Caf\xe9,,\n",
-        "line_malformed",
-        "byte 0xe9 at position 27 is not UTF-8: save it as UTF",
-    ),
     (b"p1,alice,bob,1.00,EUR,,a\0b,,\n", "line_malformed", "it contains a NUL byte"),
     (b"p1,alice,bob,1.00,EUR,,a\rb,,\n", "line_malformed", "a line break of another kind inside"),
     (b'p1,alice,bob,1.00,EUR,,"a"b,,\n', "line_malformed", "it is not valid CSV"),
@@ -106,7 +102,7 @@ DEFECTS = [
 
 @pytest.mark.parametrize(("line", "result", "reason"), DEFECTS, ids=[reason[:40] for _, _, reason in DEFECTS])
 def test_a_defect_costs_its_own_line_only_and_is_named(line: bytes, result: str, reason: str) -> None:
-    batches = read(HEADER + GOOD_LINE + line + GOOD_LINE, layout=Layout(encoding="UTF-8"))
+    batches = read(HEADER + GOOD_LINE + line + OTHER_LINE)
 
     (rejection,) = rejections(batches)
     assert (rejection.line, rejection.result) == (3, result)
@@ -143,11 +139,11 @@ def test_a_quoted_field_that_is_too_long_cannot_smuggle_in_a_payment() -> None:
         (b"alice,bob,12.34,EUR\n", "the header lacks debit_account, credit_account, amount, currency; it has alice"),
         (
             HEADER.replace(b"reference", b"refrence"),
-            "has a column 'refrence' that means nothing here: did you mean refer",
+            "'refrence' (did you mean reference?)",
         ),
-        (HEADER.replace(b"reference", b"memo"), "a column 'memo' that means nothing here: expected debit_account"),
+        (HEADER.replace(b"reference", b"memo"), "--ignore memo"),
         (HEADER.replace(b"reference", b"id"), "the header has id more than once"),
-        (HEADER.replace(b"code", b"c\xf6de"), "did you mean code?"),
+        (HEADER.replace(b"code", "cöde".encode()), "did you mean code?"),
         (b'"' + HEADER, "line 1, the header: a quote"),
     ],
 )
@@ -264,8 +260,8 @@ def test_what_the_csv_module_writes_is_read_back(rows: list[list[str]], quoting:
     assert [record.fields for record in records] == [row for row in rows if "".join(row).strip()]
 
 
-@given(st.binary(max_size=300) | st.text(alphabet='a ,"\n\r', max_size=60).map(str.encode))
-def test_any_bytes_are_records_or_problems_in_order(data: bytes) -> None:
+@given(st.text(max_size=300).map(str.encode) | st.text(alphabet='a ,"\n\r', max_size=60).map(str.encode))
+def test_any_text_is_records_or_problems_in_order(data: bytes) -> None:
     lines = [record.line for record in CsvReader(io.BytesIO(data), "f")]
 
     assert lines == sorted(set(lines))

@@ -3,7 +3,7 @@
 import pytest
 
 from raftpay.errors import ConfigError
-from raftpay.payment_files.layout import Layout
+from raftpay.payment_files import Layout, Noun
 from tests.payment_files.file_reader import read, rejections
 
 OURS = "debit_account,credit_account,amount,currency"
@@ -17,60 +17,41 @@ def table(header, *ends):
 
 # Each case has a table, its layout, the option that is suggested, and what the message must name.
 CASES = {
-    "a status beside a harmless column": (
-        table(f"{OURS},payout_status,bank_reference", "Paid,X1", "Paid,X2", "Delayed,X3"),
+    "two columns beside a mapped one": (
+        table(f"{OURS},payout_status,bank_code", "Paid,X1", "Paid,X2", "Delayed,X3"),
         MAPPED,
-        "--ignore-columns",
-        ["'bank_reference'", "'payout_status' has 'Paid' in lines 2, 3", "'Delayed' in line 4"],
+        "--ignore payout_status --ignore bank_code",
+        ["'payout_status' has 'Paid', 'Delayed'", "'bank_code' has 'X1', 'X2', 'X3'"],
     ),
-    "a sign in the unknown column itself": (
-        table(f"{OURS},remark", "urgent", "cancelled"),
+    "a remark in any language": (
+        table(f"{OURS},Remarque", "", "ne pas payer"),
+        MAPPED,
+        "--ignore Remarque",
+        ["'Remarque' has 'ne pas payer'"],
+    ),
+    "a column of a table without a header": (
+        b"firm,ann,10,EUR,\nfirm,bob,7,EUR,cancelled\n",
+        Layout(map={"debit_account": 1, "credit_account": 2, "amount": 3, "currency": 4}),
+        "--ignore 'column 5'",
+        ["'column 5' has 'cancelled'"],
+    ),
+    "a misspelt column": (
+        table(f"{OURS},team,pendng", "a,true"),
         Layout(),
-        "--ignore remark",
-        ["'cancelled' in line 3"],
+        "--ignore team --ignore pendng",
+        ["'pendng' (did you mean pending?)"],
     ),
-    "one unknown status on all lines": (
-        table(f"{OURS},team,status", *["a,Settled"] * 25),
-        Layout(),
-        "--ignore-columns",
-        ["'Settled' in lines 2, 3", "11 and 15 more"],
-    ),
-    "a misspelt column after a harmless one": (
-        table(f"{OURS},team,pendng,due", "a,true,soon"),
-        Layout(),
-        "--ignore-columns",
-        ["'pendng' (did you mean pending?)", "'due'"],
-    ),
-    "a paid line after many harmless differences": (
-        table(f"{OURS},status", *(f"open {number}" for number in range(30)), "paid"),
+    "a rare value below many frequent ones": (
+        table(f"{OURS},status", *(f"open {number % 9}" for number in range(30)), "paid"),
         MAPPED,
         "--ignore status",
-        ["'paid' in line 32"],
+        ["'paid'", "and other values"],
     ),
     "several columns of a statement": (
-        table(f"{THEIRS},balance,booking date,team", "5,2020-01-01,a"),
+        table(f"{THEIRS},balance,booking date", "5,2020-01-01"),
         Layout(),
         "--map amount=",
-        ["'balance'", "The same goes for 'booking date'", "'team'"],
-    ),
-    "a statement that may be in cents": (
-        table("payer,destination,amount,currency,status", "open"),
-        Layout(),
-        "--map amount=",
-        ["--map amount_minor="],
-    ),
-    "two amounts": (
-        table("payer,payee,Betrag,currency,net pay,reversed", "9,yes"),
-        Layout(),
-        "--map 'amount=",
-        ["'reversed'"],
-    ),
-    "a column twice": (table(f"{OURS},currency,reversed", "EUR,yes"), Layout(), "--map currency=N", ["'reversed'"]),
-    "a missing column": (
-        table("payer,shop,amount,currency,reversed", "yes"),
-        Layout(),
-        "--map credit_account=",
-        ["ignored unless you map them: 'shop', 'reversed'"],
+        ["'balance'", "The same goes for 'booking date'"],
     ),
 }
 
@@ -81,6 +62,11 @@ def test_the_refusal_of_a_file_names_all_that_its_option_accepts(data, layout, o
         read(data, layout=layout)
 
     assert [text for text in named if text not in str(raised.value)] == []
+
+
+def test_a_mapped_file_of_accounts_is_refused_for_an_unknown_column():
+    with pytest.raises(ConfigError, match="'Découvert' has '0'"):
+        read("Compte,currency,Découvert\ncy,EUR,0\n".encode(), noun=Noun.ACCOUNTS, layout=Layout(map={"id": "Compte"}))
 
 
 @pytest.mark.parametrize(

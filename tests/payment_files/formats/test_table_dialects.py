@@ -31,26 +31,13 @@ def test_known_payments_in_random_dialects_are_read_exactly_or_refused():
         saved = dialects.save(random.Random(seed))
         count[saved.is_ordinary] += 1
         try:
-            assert payments(saved.data) == saved.payments, seed
+            assert payments(saved.data, encoding=saved.encoding) == saved.payments, seed
         except ConfigError as error:
             refused[saved.is_ordinary].append((seed, str(error)))
 
     assert count[True] > 600
     assert len(refused[True]) <= count[True] / 200, refused[True]
     assert sum("--decimal" in error for _, error in refused[False]) >= 0.9 * len(refused[False]) > 0
-
-
-@pytest.mark.medium
-def test_a_file_that_is_cut_off_anywhere_pays_only_whole_lines():
-    for seed in range(400):
-        dice = random.Random(seed)
-        saved = dialects.save(dice)
-        try:
-            found = payments(saved.data[: dice.randrange(len(saved.data) // 2, len(saved.data))])
-        except ConfigError:
-            continue
-        # The first of two quotes looks like the end of a reference, and less text may suggest another encoding.
-        assert [each[:4] for each in found] == [each[:4] for each in saved.payments[: len(found)]], seed
 
 
 LAYOUTS = {
@@ -80,7 +67,7 @@ LAYOUTS = {
     ),
     "German": (
         f"Empfänger;IBAN;Betrag (EUR);Verwendungszweck\nAnn;{IBAN};1.234,-;Miete\n".encode("cp1252"),
-        FIRM,
+        FIRM | {"encoding": "windows-1252"},
         ("firm", IBAN, 123400, "EUR", "Miete"),
     ),
     "Swiss": ("Konto;Betrag;Mitteilung\nann;Fr. 1’234.50;Lohn\n", FIRM, ("firm", "ann", 123450, "CHF", "Lohn")),
@@ -88,27 +75,36 @@ LAYOUTS = {
         "工资表\n序号,姓名,银行卡号,实发工资（元）,备注\n1,张三,6222021234567890123,8500.00,工资\n合计,,,8500.00,\n".encode(
             "gbk"
         ),
-        FIRM,
+        FIRM | {"encoding": "gbk"},
         ("firm", "6222021234567890123", 850000, "CNY", "工资"),
     ),
     "by number": (
         "ann;x;5,50\n",
-        {"map": {"credit_account": 1, "amount": 3}, "set": {"debit_account": "firm", "currency": "eur"}},
+        {
+            "map": {"credit_account": 1, "amount": 3},
+            "set": {"debit_account": "firm", "currency": "eur"},
+            "ignore": ("column 2",),
+        },
         ("firm", "ann", 550, "EUR", ""),
     ),
     "by name, with a minus": (
         "Wer;Wieviel;Abteilung\nann;-5,50 €;Einkauf\n",
-        FIRM | {"map": {"credit_account": "wer", "amount": "-Wieviel"}},
+        FIRM | {"map": {"credit_account": "wer", "amount": "-Wieviel"}, "ignore": ("Abteilung",)},
         ("firm", "ann", 550, "EUR", ""),
     ),
     "told the mark": (HEADER + 'a,b,"1,234",KWD,\n', {"decimal": ","}, ("a", "b", 1234, "KWD", "")),
     "dinars as documented": (HEADER + "a,b,1.234,KWD,\n", {}, ("a", "b", 1234, "KWD", "")),
     "lakhs": (HEADER + 'a,b,"₹12,34,567.00",INR,\n', {}, ("a", "b", 123456700, "INR", "")),
-    "told that it is whole": (HEADER + "a,b,1,EUR,Re", {"complete": True}, ("a", "b", 100, "EUR", "Re")),
+    "ends with a reference": (HEADER + "a,b,1,EUR,Re", {}, ("a", "b", 100, "EUR", "Re")),
+    "ends with an amount": ("from,to,currency,amount\na,b,EUR,12", {}, ("a", "b", 1200, "EUR", "")),
     "ends with a currency": ("debit_account,credit_account,amount,currency\na,b,1,EUR", {}, ("a", "b", 100, "EUR", "")),
     "a note": (HEADER + "a,b,1,EUR,x\n\nPrepared by Ann\n", {}, ("a", "b", 100, "EUR", "x")),
     "a number as reference": (TYPED + "a,b,EUR,100,4711\n", {}, ("a", "b", 10000, "EUR", "4711")),
-    "from a Mac": ((HEADER + "a,b,1,EUR,Gebühr März\n").encode("mac-roman"), {}, ("a", "b", 100, "EUR", "Gebühr März")),
+    "from a Mac": (
+        (HEADER + "a,b,1,EUR,Gebühr März\n").encode("mac-roman"),
+        {"encoding": "mac-roman"},
+        ("a", "b", 100, "EUR", "Gebühr März"),
+    ),
 }
 
 
@@ -160,7 +156,6 @@ REFUSALS = {
     "ten thousands": ("付款账号,收款账号,金额（万元）\na,b,5\n", "the header lacks amount"),
     "two amounts": ("from,to,Betrag,Net pay,currency\na,b,5,4,EUR\n", "could each be the amount"),
     "no payer": ("IBAN,Amount,Currency\na,5,EUR\n", "--set debit_account=VALUE"),
-    "cut in an amount": ("from,to,currency,amount\na,b,EUR,12", "may be truncated"),
     "an unknown encoding": (HEADER.encode() + "a,b,1,EUR,Μισθός\n".encode("cp1253"), "--encoding"),
     "a long line": (HEADER + "," * 2**20, "line 2 has more than 262,144 characters"),
     "blanks": (b" \n" * (17 << 20), "32 MiB of blanks"),
@@ -179,6 +174,22 @@ def test_what_is_in_doubt_is_refused_with_its_cause(processes, data, cause):
         payments(data)
 
     assert cause in str(error.value)
+
+
+@pytest.mark.parametrize("noun", Noun)
+@pytest.mark.parametrize(("encoding", "line"), [("cp1252", 5001), ("utf-16", 1)])
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_text_that_is_not_utf8_is_refused_with_its_line_and_the_option(noun, encoding, line, end):
+    header = "id,currency,reference" if noun is Noun.ACCOUNTS else "id,currency,reference,from,to,amount"
+    rows = [f"x{number},EUR,{'März' if number == 4999 else 'May'},a,b{number},1.00" for number in range(5000)]
+    rows = [",".join(row.split(",")[: header.count(",") + 1]) for row in rows]
+    data = end.join([header, *rows]).encode(encoding)
+
+    with pytest.raises(ConfigError, match=rf"line {line} is not UTF-8\. .* --encoding windows-1252") as raised:
+        read(data, noun=noun)
+
+    assert "save it" not in str(raised.value)
+    assert events(read(data, noun=noun, layout=Layout(encoding=encoding)))[-1].reference == "März"
 
 
 def test_subtotals_and_totals_by_currency_are_checked():
@@ -204,6 +215,7 @@ def test_a_mistyped_first_line_is_not_taken_for_a_header():
 )
 def test_a_first_line_without_an_amount_is_not_taken_for_a_header(first, more):
     layout = {"map": {"credit_account": 1, "amount": 2, **more}, "set": {"debit_account": "firm", "currency": "EUR"}}
+    layout["ignore_columns"] = True
 
     with pytest.raises(ConfigError, match="amount"):
         payments(f"{first}\nbob,5.00,EUR\n", **layout)

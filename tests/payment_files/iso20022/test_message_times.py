@@ -71,12 +71,10 @@ def test_without_a_day_offset_an_order_is_due_once_its_day_has_begun_in_utc_or_o
     office.node.offset_minutes = offset_minutes
     move_machine(machine_hours)
     order = pain001(*(office.payment(day, date=f"2100-{day}") for day in ("03-30", "03-31", "04-01", "04-02")))
-    table = f"payer,payee,x,pay date\n{office.firm},{office.ann},1.00,2100-04-01\n".encode()
 
     assert office.pay(order) == 1
     assert statuses(office.answer())[1:] == ["ACSC"] * due + ["PDNG NARR"] * (4 - due)
     assert office.post(order)[0].xml == office.answer()
-    assert office.pay(table, "--set=currency=EUR", "--map=amount=x") == (0 if due == 3 else 2)
 
 
 def test_the_zone_of_this_machine_does_not_make_a_payment_expire(office, move_machine):
@@ -91,15 +89,6 @@ def test_the_clock_tells_a_day_offset_of_zero_from_none():
         assert not client.clock().has_offset
         client.set_day_offset(0)
         assert client.clock().has_offset
-
-
-def test_a_table_waits_for_the_pay_day_in_the_ledger(office):
-    table = f"payer,payee,x,pay date\n{office.firm},{office.ann},1.00,2100-04-01\n".encode()
-
-    assert office.pay(table, "--set=currency=EUR", "--map=amount=x") == 2
-    assert "pay pays at once" in office.said
-    office.node.offset_minutes = 12 * 60
-    assert office.pay(table, "--set=currency=EUR", "--map=amount=x") == 0
 
 
 @pytest.mark.parametrize("where", EXPIRIES)

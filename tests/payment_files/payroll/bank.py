@@ -12,11 +12,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import Enum, auto
-from types import SimpleNamespace
 from typing import NamedTuple
 from unittest.mock import patch
-
-from msgspec.structs import replace
 
 from raftpay.client.outcomes import ACCOUNT_RESULTS, TRANSFER_RESULTS, Outcomes
 from raftpay.errors import ConfigError
@@ -43,13 +40,13 @@ AMPLE_CENTS = 10**12
 
 
 class Bank:
-    """The ledger and its clock. The account `firm` pays the wages, and cannot be overdrawn."""
+    """The ledger and its clock. The account `firm` pays the wages, and cannot be overdrawn. `firm2` can."""
 
     def __init__(self):
         self.ledger = Ledger()
         self.now_ns = START_NS
         firm = Account("firm", "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
-        self.apply(CreateAccounts([Account("bank", "EUR"), firm]))
+        self.apply(CreateAccounts([Account("bank", "EUR"), Account("firm2", "EUR"), firm]))
         self.set_funds(AMPLE_CENTS)
 
     def apply(self, request):
@@ -136,10 +133,6 @@ class _Client:
     async def clock(self):
         return LedgerClock(self._bank.now_ns, 0, has_offset=True)
 
-    async def status(self):
-        await self._let_the_other_command_run()
-        return SimpleNamespace(history=None)
-
     async def create_accounts(self, accounts, **_):
         await self._let_the_other_command_run()
         return Outcomes(ACCOUNT_RESULTS, self._bank.apply(CreateAccounts(list(accounts))))
@@ -164,21 +157,13 @@ class _Client:
         await self._let_the_other_command_run()
         return self._bank.ledger.lookup_transfers(list(ids))
 
-    def iter_account_transfers(self, query):
-        return self._items(self._bank.ledger.account_transfers, query)
+    async def account_transfers(self, query):
+        await self._let_the_other_command_run()
+        return self._bank.ledger.account_transfers(query)
 
-    def iter_transfers(self, query):
-        return self._items(self._bank.ledger.query_transfers, query)
-
-    async def _items(self, fetch_page, query):
-        while True:
-            await self._let_the_other_command_run()
-            page = fetch_page(query)
-            for item in page.items:
-                yield item
-            if not page.cursor:
-                return
-            query = replace(query, cursor=page.cursor)
+    async def query_transfers(self, query):
+        await self._let_the_other_command_run()
+        return self._bank.ledger.query_transfers(query)
 
 
 class _Pool:
@@ -198,7 +183,7 @@ class _Pool:
         process = client.process
         process.phase = Phase.SENDING
         setup = self._setup
-        submitter = PaymentSubmitter(client, since=setup.since, is_retry=setup.is_retry, may_differ=setup.may_differ)
+        submitter = PaymentSubmitter(client, since=setup.since, is_retry=setup.is_retry)
         for sent_count, batch in enumerate(self._batches):
             if process.kill == (Phase.SENDING, sent_count):
                 raise _KilledError

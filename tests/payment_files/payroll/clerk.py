@@ -1,376 +1,300 @@
-"""A payroll clerk who exports the firm's debts, runs `pay`, and answers its questions as well as she can.
+"""A payroll clerk, who exports files and pays them. She reads only the messages, the summary and the report of `pay`.
 
-She remembers what `pay` has told her of each line. She accepts --rest only if its count of unpaid lines fits that, and
-never retries a line that she has paid in another file.
+She remembers what `pay` has told her of each line, and under which run she sent it. She names each run after its
+month, but may misspell that or take last month's name. She gives --new if she believes that the month has not begun.
 """
 
 import asyncio
 import random
 import re
-from collections import Counter
-from dataclasses import dataclass, field, replace
-from datetime import datetime
+from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from raftpay.payment_files import Layout
-from tests.payment_files.payroll.bank import DAY_NS, MINUTE_NS, START_NS, Finished, Process, run_pay
-from tests.payment_files.payroll.firm import Belief, Row, period
+from tests.payment_files.payroll.bank import MINUTE_NS, Process, run_pay
+from tests.payment_files.payroll.firm import Belief, period
 
-NEVER_SENT, REFUSED, UNSURE, PAID = Belief
-COMMANDS_FOR_AN_EXPORT_MAX = 8
+HEADER = "Personalnummer,debit_account,credit_account,amount,currency,reference"
+UNPAID = (Belief.NEW, Belief.REFUSED, Belief.UNSURE)
+_COMMANDS_MAX = 12
+# She moves lines to another file, and those lines to yet another, at most this often.
+_DEPTH_MAX = 3
 
 
 class Way(Enum):
-    """How a clerk pays."""
+    """What identifies her payments. The value is the key."""
 
-    # She gives --run only when a question calls for it.
-    UNNAMED = "unnamed"
-    # She always gives --run PERIOD.
-    NAMED = "named"
-    # She exports an id column, with the period and the employee's number.
-    IDS = "ids"
-    # She gives --run PERIOD and keeps one file name for ever, and the file always has all lines of the period.
-    ONE_FILE = "one-file"
-    # She gives --run PERIOD, and the employee's number and the reference as --key.
-    KEY = "key"
+    IDS = ""
+    EMPLOYEE = "Personalnummer"
+    PAYEE = "credit_account"
 
 
-class Task(Enum):
-    """What a clerk sets out to do with a month."""
-
-    RERUN = auto()
+class Export(Enum):
+    # She runs one of the month's files again.
+    AGAIN = auto()
     WHOLE = auto()
-    ONLY_THE_REST = auto()
-    IN_TWO_FILES = auto()
-    MERGE_THE_LAST_TWO = auto()
-    TWICE_AT_ONCE = auto()
+    UNPAID_LINES = auto()
+    IN_HALVES = auto()
+    LAST_TWO_MERGED = auto()
+    TWO_AT_ONCE = auto()
 
 
-class Ending(Enum):
-    """Why a clerk stops running an export."""
-
-    CONTENT = auto()
-    NO_ANSWER_FITS = auto()
-
-
-@dataclass(frozen=True)
-class Flags:
-    """The options of `PayOptions` that a clerk varies."""
-
-    run: str = ""
-    rest: str = ""
-    skips_malformed: bool = False
-    is_retry: bool = False
+class Slip(Enum):
+    MISSPELT_NAME = auto()
+    LAST_MONTHS_NAME = auto()
 
 
 @dataclass(eq=False)
-class Export:
+class Sheet:
+    """A file as it was exported."""
+
     month: int
     name: str
+    payer: str
     debts: list
     rows: list
-    # The options of its last command.
-    flags: Flags = field(default_factory=Flags)
-    # Whether a command has sent these lines before, or was killed while it tried.
-    was_run: bool = False
+    # The options with which she runs it, if it is not for the month's own run.
+    options: dict = field(default_factory=dict)
+    depth: int = 0
 
-    def debts_with(self, *beliefs):
-        """Return the debts of its well-formed lines of which the clerk has one of these beliefs."""
+    def sendable(self, *beliefs):
         return [debt for debt, row in zip(self.debts, self.rows, strict=True) if debt.belief in beliefs and row.cents]
 
 
 class Clerk:
-    """With `is_trusting`, she accepts every --rest that concerns her own month."""
-
-    def __init__(self, firm, way, folder, *, is_trusting=False):
+    def __init__(self, firm, way, folder):
+        self.log = []
+        self.refusal_count = 0
         self._firm = firm
         self._way = way
         self._folder = folder
-        self._is_trusting = is_trusting
-        self._exports = []
-        # For each command, a time just before its start and its export's month.
-        self._commands = []
-        self._named_months = set()
-        self._names_invented = 0
-        self.question_count = 0
+        self._sheets = []
+        self._slip = None
+        # The last file in which each debt was sent without being paid.
+        self._last_sheet = {}
 
-    # What she sets out to do.
+    def slip(self, kind):
+        self._slip = kind
 
-    async def pay_month(self, months_back, task, is_renamed, order, kill):
-        """`order` is 0 for the order of the payroll program, and otherwise the seed of another order."""
-        month = self._firm.month_before(months_back)
+    async def pay(self, back, export, is_renamed, order, kill):
+        """Export a month's debts and pay them. `order` seeds the sorting of the lines, and is 0 for none."""
+        month = self._firm.month_before(back)
         debts = self._firm.debts_of(month)
-        exports = self._exports_of(month)
-        if task is Task.RERUN and exports:
-            chosen = -1 if self._way is Way.ONE_FILE else order % len(exports)
-            await self._see_through(exports[chosen], kill)
+        sheets = [sheet for sheet in self._sheets if sheet.month == month]
+        if export is Export.AGAIN and sheets:
+            await self._deal(sheets[order % len(sheets)], kill)
             return
-        if all(debt.belief is PAID and debt.paid_cents == debt.cents for debt in debts):
+        if all(debt.belief is Belief.PAID and debt.paid_as == debt.row for debt in debts):
             return
-        if self._way is Way.ONE_FILE and task is not Task.TWICE_AT_ONCE:
-            task = Task.WHOLE
-        name = self._new_name(month) if is_renamed else self._usual_name(month)
-        if task is Task.ONLY_THE_REST:
-            debts = [debt for debt in debts if _is_still_owed(debt)]
-        elif task is Task.MERGE_THE_LAST_TWO and len(exports) > 1:
-            debts = list(dict.fromkeys(exports[-2].debts + exports[-1].debts))
+        if export is Export.UNPAID_LINES:
+            debts = [debt for debt in debts if debt.belief in UNPAID and not debt.paid_as]
+        elif export is Export.LAST_TWO_MERGED and len(sheets) > 1:
+            debts = list(dict.fromkeys(sheets[-2].debts + sheets[-1].debts))
         if order:
             debts = random.Random(order).sample(debts, len(debts))
-        if task is Task.IN_TWO_FILES:
-            half = len(debts) // 2
-            await self._see_through(self._export(month, name, debts[:half]), kill)
-            await self._see_through(self._export(month, self._new_name(month), debts[half:]))
-        elif task is Task.TWICE_AT_ONCE:
-            first = self._export(month, name, debts)
-            second = self._export(month, self._new_name(month), debts[::-1] if order else debts)
-            await self._run_at_once([first, second], random.Random(order))
+        if export is Export.IN_HALVES:
+            await self._deal(self._export(month, debts[: len(debts) // 2], is_renamed=is_renamed), kill)
+            await self._deal(self._export(month, debts[len(debts) // 2 :]))
+        elif export is Export.TWO_AT_ONCE:
+            pair = self._export(month, debts, is_renamed=is_renamed), self._export(month, debts[:: -1 if order else 1])
+            await self._pay_at_once(pair, random.Random(order))
         elif debts:
-            await self._see_through(self._export(month, name, debts), kill)
+            await self._deal(self._export(month, debts, is_renamed=is_renamed), kill)
 
-    async def close_the_books(self):
-        """Rerun the exports that have open lines, and export each month that is still open once more."""
+    async def close(self):
+        """At last she has every cause fixed, reruns the files that have open lines, and exports what is still open."""
+        self._firm.fix()
         for month in range(self._firm.month + 1):
             debts = self._firm.debts_of(month)
             rerun = set()
             for debt in debts:
-                export = debt.export
-                if debt.belief is PAID or export is None or export in rerun or debt.row not in export.rows:
-                    continue
-                rerun.add(export)
-                is_overwritten = self._way is Way.ONE_FILE and export is not self._exports_of(month)[-1]
-                if not is_overwritten:
-                    await self._see_through(export)
-            if any(debt.belief is not PAID for debt in debts):
-                await self._see_through(self._export(month, self._usual_name(month), debts))
+                sheet = self._last_sheet.get(debt)
+                if debt.belief in UNPAID and sheet and debt.row in sheet.rows and sheet not in rerun:
+                    rerun.add(sheet)
+                    await self._deal(sheet)
+            if any(debt.belief in UNPAID for debt in debts):
+                await self._deal(self._export(month, debts, is_renamed=False))
 
-    # Her files.
+    def _export(self, month, debts, *, is_renamed=True):
+        stem = f"wages-{period(month)}" if self._firm.habits.has_dated_file_names else "wages"
+        name = f"{stem} ({len(self._sheets)}).csv" if is_renamed else f"{stem}.csv"
+        payer = "firm2" if month in self._firm.months_of_other_payer else "firm"
+        self._sheets.append(Sheet(month, name, payer, debts, [debt.row for debt in debts]))
+        return self._sheets[-1]
 
-    def _exports_of(self, month):
-        return [export for export in self._exports if export.month == month]
-
-    def _usual_name(self, month):
-        is_dated = self._firm.habits.has_dated_names and self._way is not Way.ONE_FILE
-        return f"wages-{period(month)}.csv" if is_dated else "wages.csv"
-
-    def _new_name(self, month):
-        """Return the name that a browser gives to a further download."""
-        self._names_invented += 1
-        if self._way is Way.ONE_FILE:
-            return self._usual_name(month)
-        return self._usual_name(month).replace(".csv", f" ({self._names_invented}).csv")
-
-    def _export(self, month, name, debts, rows=None):
-        export = Export(month, name, debts, rows or [debt.row for debt in debts])
-        for known in self._exports_of(month):
-            if (known.debts, known.rows) == (export.debts, export.rows):
-                export.was_run = known.was_run
-        self._exports.append(export)
-        return export
-
-    def _text_of(self, export):
-        lines = [["id", "Personalnummer", "debit_account", "credit_account", "amount", "currency", "reference"]]
-        for debt, row in zip(export.debts, export.rows, strict=True):
+    def _text(self, sheet):
+        lines = [f"id,{HEADER}" if self._way is Way.IDS else HEADER]
+        for debt, (account, cents, reference) in zip(sheet.debts, sheet.rows, strict=True):
             number = debt.employee + 1000
-            amount = f"{row.cents / 100:.2f}" if row.cents else "open"
-            payment_id = f"{period(debt.month)}-{number}-{debt.slot}"
-            lines.append([payment_id, f"{number}{debt.key_suffix}", "firm", row.account, amount, "EUR", row.reference])
-        first_column = 0 if self._way is Way.IDS else 1
-        return "".join(",".join(cells[first_column:]) + "\n" for cells in lines)
+            amount = f"{cents / 100:.2f}" if cents else "open"
+            line = f"{number}{debt.mark},{sheet.payer},{account},{amount},EUR,{reference}"
+            lines.append(f"{period(debt.month)}-{number}-{debt.slot},{line}" if self._way is Way.IDS else line)
+        return "\n".join(lines) + "\n"
 
-    # Her commands.
+    def _first_options(self, sheet):
+        if sheet.options or self._way is Way.IDS:
+            return sheet.options
+        month = sheet.month
+        is_first = all(debt.belief is Belief.NEW for debt in self._firm.debts_of(month))
+        slip, self._slip = self._slip, None
+        name = period(month)
+        if slip is Slip.MISSPELT_NAME and not is_first:
+            name = name.replace("-0", "-")
+        elif slip is Slip.LAST_MONTHS_NAME and is_first and month:
+            name = period(month - 1)
+        return {"run": name, "is_new": is_first}
 
-    def _first_flags(self, export):
-        flags = replace(export.flags, is_retry=False)
-        if self._way in (Way.UNNAMED, Way.IDS):
-            return flags
-        return replace(flags, run=period(export.month))
-
-    async def _command(self, export, flags, *, kill=None, pace=None, desk=0):
-        firm = self._firm
-        if pace is None:
-            firm.bank.now_ns += 5 * MINUTE_NS
-        self._commands.append((firm.bank.now_ns - MINUTE_NS, export.month))
-        path = self._folder / str(desk) / export.name
-        path.parent.mkdir(exist_ok=True)
-        path.write_text(self._text_of(export))
-        day = (firm.bank.now_ns - START_NS) // DAY_NS
-        lines = " ".join(f"{row.account}:{row.cents}" for row in export.rows)
-        firm.diary.append(f"day {day}: pay {export.name!r} of {period(export.month)} [{lines}] with {flags}")
-        process = Process(firm.bank, lambda transfer: firm.record_payment(transfer, export.debts), kill, pace)
-        layout = Layout(key=("Personalnummer", "reference")) if self._way is Way.KEY else Layout()
-        third = (len(export.rows) + 2) // 3
-        result = await run_pay(process, path, batch=third, layout=layout, **vars(flags))
-        firm.diary.append(f"  {_described(result)}")
+    async def _command(self, sheet, options, kill=None, pace=None):
+        """Run `pay` once. She gives the key only together with --new."""
+        bank = self._firm.bank
+        bank.now_ns += 5 * MINUTE_NS
+        path = self._folder / sheet.name
+        path.write_text(self._text(sheet))
+        process = Process(bank, lambda transfer: self._firm.record_payment(transfer, sheet.debts), kill, pace)
+        layout = Layout(key=self._way.value) if options.get("is_new") else Layout()
+        result = await run_pay(process, path, batch=len(sheet.rows) // 3 + 1, layout=layout, **options)
+        said = result if result is None or isinstance(result, str) else (result.summary.created, result.rejected)
+        self.log.append(f"pay {sheet.name} {options}\n{path.read_text()}-> {said or 'killed'}\n")
         return result
 
-    async def _run_at_once(self, exports, pace):
-        self._firm.bank.now_ns += 5 * MINUTE_NS
-        flags = [replace(self._first_flags(export), skips_malformed=True) for export in exports]
-        commands = (self._command(export, flags[desk], pace=pace, desk=desk) for desk, export in enumerate(exports))
-        results = await asyncio.gather(*commands)
-        finished = [desk for desk, result in enumerate(results) if isinstance(result, Finished)]
-        # She first reads the summary of a command that has paid something.
-        for desk in sorted(finished, key=lambda desk: not results[desk].summary.created):
-            await self._follow_up(exports[desk], flags[desk], results[desk])
-        for desk, export in enumerate(exports):
-            if desk not in finished:
-                await self._see_through(export)
+    async def _pay_at_once(self, pair, pace):
+        options = [self._first_options(sheet) | {"skips_malformed": True} for sheet in pair]
+        results = await asyncio.gather(*map(self._command, pair, options, [None, None], [pace, pace]))
+        outcomes = list(zip(pair, options, results, strict=True))
+        finished = [outcome for outcome in outcomes if not isinstance(outcome[2], str)]
+        for sheet, given, result in sorted(finished, key=lambda outcome: not outcome[2].summary.created):
+            await self._deal(sheet, first=(given, result))
+        for sheet, _, result in outcomes:
+            if isinstance(result, str):
+                await self._deal(sheet)
 
-    async def _see_through(self, export, kill=None, *, detours=0):
-        """Run the export, and answer what `pay` asks."""
-        flags = self._first_flags(export)
-        await self._follow_up(export, flags, await self._command(export, flags, kill=kill), kill, detours)
-
-    async def _follow_up(self, export, flags, result, kill=None, detours=0):
-        for commands_left in reversed(range(COMMANDS_FOR_AN_EXPORT_MAX)):
-            export.flags = _remembered(export.flags, flags)
-            if result is None:
-                export.was_run = True
-                for debt in export.debts_with(NEVER_SENT, REFUSED, UNSURE):
-                    debt.belief = UNSURE
-                    debt.export = export
+    async def _deal(self, sheet, kill=None, first=None):
+        """Run the file, and do what `pay` says, until she is content. `first` has a command that has run already."""
+        options, result = first or (self._first_options(sheet), None)
+        for attempt in range(_COMMANDS_MAX):
+            if attempt or not first:
+                result = await self._command(sheet, options, kill)
+            if isinstance(result, str):
+                changes = await self._obey(sheet, options, result, kill)
+            else:
+                for debt in sheet.sendable(*UNPAID):
+                    if not debt.run or debt.belief is Belief.NEW:
+                        debt.run = options.get("run", "")
+                if result is None:
+                    for debt in sheet.sendable(*UNPAID):
+                        debt.belief, self._last_sheet[debt] = Belief.UNSURE, sheet
+                    return
+                changes = await self._study(sheet, options, result, kill)
+            if changes is None:
                 return
-            is_finished = isinstance(result, Finished)
-            step = self._read_summary(export, flags, result) if is_finished else self._answer(export, flags, result)
-            if step is Ending.NO_ANSWER_FITS:
-                await self._work_around(export, "" if is_finished else result, kill, detours)
-            if isinstance(step, Ending) or not commands_left:
-                return
-            flags = step
-            result = await self._command(export, flags, kill=kill)
+            options = options | changes
 
-    # Her decisions. Each returns the flags of her next command, or an Ending.
+    async def _obey(self, sheet, options, said, kill):
+        """Follow a refusal. Return the options to change, or None if she has done something else."""
+        if "malformed line" in said:
+            return {"skips_malformed": True}
+        self.refusal_count += 1
+        own, name = period(sheet.month), options["run"]
+        is_extra = "extra" in name
+        listed = re.findall(r"^  --run (\S+), begun", said, re.MULTILINE)
+        if "add --again" in said:
+            return {"run": own, "is_new": False} if own in listed and not is_extra else {"is_again": True}
+        if "begin a run" in said:
+            if own in listed and not is_extra:
+                return {"run": own, "is_new": False}
+            if not is_extra:
+                # The ledger knows no such run, so the command that should have begun it has died before that.
+                for debt in self._firm.debts_of(sheet.month):
+                    debt.run = debt.run if "extra" in debt.run else ""
+            return {"run": name if is_extra else own, "is_new": True}
+        if "leave out --new" in said:
+            return {"is_new": False} if name.startswith(own) else {"run": own}
+        if twins := re.search(r"lines (\d+) and (\d+) have the same key", said):
+            if self._way is Way.PAYEE:
+                return await self._regroup(sheet, options, kill)
+            debts = (sheet.debts[int(line) - 2] for line in twins.groups())
+            self._give_own_key(max(debts, key=lambda debt: (not debt.paid_as, debt.slot)))
+            return {}
+        paid_lines = re.search(r"has some paid keys of .*\(line ([0-9, ]+)", said)
+        assert paid_lines, said
+        return await self._pay_only_unpaid(sheet, options, re.findall(r"\d+", paid_lines[1]), kill)
 
-    def _month_at(self, time_ns):
-        return [month for began_ns, month in self._commands if began_ns <= time_ns][-1]
+    async def _pay_only_unpaid(self, sheet, options, paid_lines, kill):
+        """She reads the statements of the lines that are called paid, or whose command has died, and drops the paid."""
+        called_paid = [sheet.debts[int(line) - 2] for line in paid_lines]
+        for debt in (*sheet.sendable(Belief.UNSURE), *called_paid):
+            if debt.paid_as:
+                debt.belief = Belief.PAID
+        further = [debt for debt in sheet.sendable(*UNPAID) if debt in called_paid]
+        await self._pay_further(sheet, further, options["run"])
+        unpaid = [debt for debt in sheet.sendable(*UNPAID) if self._way is Way.EMPLOYEE or debt not in further]
+        await self._pay_apart(sheet, unpaid, options | {"is_new": False}, kill)
 
-    def _answer(self, export, flags, message):
-        if "malformed line" in message.splitlines()[0]:
-            return replace(flags, skips_malformed=True)
-        if message.startswith("--rest"):
-            return replace(flags, rest="")
-        self.question_count += 1
-        if "Another --run can start" in message:
-            self._firm.wait(1)
-            return flags
-        if twins := re.search(r"lines (\d+) and (\d+) have the same key", message):
-            later = max((export.debts[int(line) - 2] for line in twins.groups()), key=lambda debt: debt.slot)
-            later.key_suffix = f"/{later.slot}"
-            return flags
-        assert "Payments already made" in message, message
-        return self._answer_overlap(export, flags, message)
+    @staticmethod
+    def _give_own_key(debt):
+        debt.mark = f"/{debt.slot}"
 
-    def _answer_overlap(self, export, flags, message):
-        starts = re.findall(r"started at (\S+ \S+Z)", message.splitlines()[0])
-        months = {self._month_at(datetime.fromisoformat(start).timestamp() * 10**9) for start in starts}
-        if export.month not in months and (renamed := self._declare_new(export, flags, is_other_month=True)):
-            return renamed
-        left_count = int(re.search(r"left: (\d+)", message)[1])
-        is_plausible = self._is_plausible(export, left_count, months)
-        if offer := re.search(r"(--retry-refused )?--rest (\S+) pays", message):
-            if is_plausible and flags.rest != offer[2]:
-                return replace(flags, rest=offer[2], is_retry=flags.is_retry or bool(offer[1]))
-        elif is_plausible and "nothing is left to pay" in message:
-            for debt in export.debts_with(NEVER_SENT, REFUSED, UNSURE):
-                debt.belief = PAID
-            return Ending.CONTENT
-        if left_count >= len(export.debts_with(NEVER_SENT, REFUSED)):
-            return Ending.NO_ANSWER_FITS
-        return self._declare_new(export, flags, is_other_month=False) or Ending.NO_ANSWER_FITS
+    async def _pay_further(self, sheet, debts, name):
+        """Give a key or a run of their own to debts whose key another payment has used under the run `name`."""
+        for debt in debts:
+            if self._way is Way.EMPLOYEE:
+                self._give_own_key(debt)
+            else:
+                debt.run = "" if debt.run == name else debt.run
+                await self._pay_apart(sheet, [debt], {"run": debt.run or _extra_run(debt)}, None)
 
-    def _is_plausible(self, export, left_count, months):
-        """Return whether she believes that so many lines are unpaid, after a comparison with files of `months`."""
-        if self._is_trusting and export.month in months:
-            return True
-        if self._way is Way.IDS and left_count > 0:
-            return True
-        least = len(export.debts_with(NEVER_SENT, REFUSED))
-        most = least + len(export.debts_with(UNSURE))
-        return least <= left_count <= most if months == {export.month} else left_count == most
+    async def _pay_apart(self, sheet, debts, options, kill):
+        if debts and sheet.depth < _DEPTH_MAX:
+            part = self._export(sheet.month, debts)
+            part.options, part.depth = options, sheet.depth + 1
+            await self._deal(part, kill)
 
-    def _declare_new(self, export, flags, *, is_other_month):
-        """Return flags with a --run that declares the lines to be new, or None if she cannot say that."""
-        is_all_unpaid = not export.debts_with(UNSURE, PAID)
-        may_name_month = is_all_unpaid or export.month in self._named_months or self._way is Way.IDS
-        if is_other_month and not flags.run and may_name_month:
-            self._named_months.add(export.month)
-            return replace(flags, run=period(export.month), rest="")
-        has_invented_name = len(flags.run) > len(period(0))
-        if self._way is Way.UNNAMED and is_all_unpaid and not has_invented_name:
-            self._names_invented += 1
-            return replace(flags, run=f"{period(export.month)}-{self._names_invented}", rest="")
-        return None
+    async def _regroup(self, sheet, options, kill):
+        """She moves further payments to runs of their own, and a line that she has sent before stays in its run."""
+        name = options["run"]
+        taken = {debt.employee for debt in self._firm.debts_of(sheet.month) if debt.run == name}
+        debts_by_run = {}
+        for debt in sorted(sheet.sendable(*UNPAID), key=lambda debt: debt.slot):
+            run = debt.run or (_extra_run(debt) if debt.employee in taken else name)
+            taken.add(debt.employee)
+            debts_by_run.setdefault(run, []).append(debt)
+        for run, debts in debts_by_run.items():
+            await self._pay_apart(sheet, debts, options if run == name else {"run": run}, kill)
 
-    def _read_summary(self, export, flags, finished):
-        summary = finished.summary
-        if summary.ending == "done_before" or summary.is_repeat:
-            is_other_month = self._month_at(summary.begun_at) != export.month
-            knows_of_more = len(export.debts_with(NEVER_SENT, REFUSED)) > len(finished.rejected)
-            if is_other_month or (knows_of_more and not self._is_trusting):
-                self.question_count += 1
-                return self._declare_new(export, flags, is_other_month=is_other_month) or Ending.NO_ANSWER_FITS
-        refused = _note_results(export, finished.rejected)
-        export.was_run = True
-        fixed = [debt for debt, was_sent in refused.items() if was_sent and debt.belief is REFUSED and not debt.trouble]
-        if not (fixed and self._firm.has_funds) or flags.is_retry:
-            return Ending.CONTENT
-        is_retry_safe = self._way in (Way.IDS, Way.KEY) or all(debt.belief is REFUSED for debt in refused)
-        return replace(flags, is_retry=True) if is_retry_safe else Ending.NO_ANSWER_FITS
-
-    async def _work_around(self, export, message, kill, detours):
-        """Do what the message advises: restore altered or missing lines, or move the unpaid ones to a new file."""
-        month = export.month
-        debts = self._firm.debts_of(month) if "paid and gone" in message else export.debts
-        exported = dict(zip(export.debts, export.rows, strict=True))
-        restored = [_row_as_paid(debt) or exported.get(debt, debt.row) for debt in debts]
-        if detours < 2 and "Restore those" in message and Counter(restored) != Counter(export.rows):
-            await self._see_through(self._export(month, export.name, debts, restored), kill, detours=detours + 1)
-            return
-        open_beliefs = (NEVER_SENT, REFUSED, UNSURE) if self._way is Way.IDS else (NEVER_SENT, REFUSED)
-        unpaid = export.debts_with(*open_beliefs)
-        would_differ = len(unpaid) < len(export.debts) or export.name == self._usual_name(month)
-        if detours < 3 and unpaid and would_differ and self._way is not Way.ONE_FILE:
-            await self._see_through(self._export(month, self._new_name(month), unpaid), kill, detours=3)
-
-
-def _is_still_owed(debt):
-    if debt.belief is UNSURE:
-        return debt.paid_cents is None
-    return debt.belief is not PAID
-
-
-def _remembered(before, now):
-    """Return the options that she notes for an export. An option that she has dropped stays in her notes."""
-    return replace(now, run=now.run or before.run, rest=now.rest or before.rest)
+    async def _study(self, sheet, options, result, kill):
+        """Read a summary and its report. Return the options to change, or None if she is content."""
+        own = period(sheet.month)
+        name = options.get("run", own)
+        is_unusual = result.summary.ending == "done_before" or "exists_with" in str(result.rejected)
+        if is_unusual and not name.startswith(own):
+            for debt in sheet.sendable(Belief.NEW):
+                debt.run = ""
+            return {"run": own, "is_new": True}
+        further, refused = [], {}
+        for line, (debt, row) in enumerate(zip(sheet.debts, sheet.rows, strict=True), 2):
+            why = result.rejected.get(line, "")
+            if why.startswith("exists_with") and not debt.paid_as and self._way is not Way.IDS:
+                # She looks the key up, and finds that her line is another payment.
+                further.append(debt)
+            elif why in ("", "id_paid_before") or why.startswith("exists_with"):
+                debt.belief = Belief.PAID
+            elif row.cents:
+                refused[debt] = debt.belief
+                if debt.belief is not Belief.PAID:
+                    debt.belief, self._last_sheet[debt] = Belief.REFUSED, sheet
+        await self._pay_further(sheet, further, name)
+        if further and self._way is Way.EMPLOYEE:
+            return {}
+        has_funds = self._firm.has_funds or sheet.payer != "firm"
+        is_fixed = any(
+            before in (Belief.REFUSED, Belief.UNSURE) and not debt.trouble for debt, before in refused.items()
+        )
+        if options.get("is_retry") or not (has_funds and is_fixed):
+            return None
+        if all(debt.run == options.get("run", "") for debt in refused):
+            return {"is_retry": True}
+        return await self._regroup(sheet, options, kill)
 
 
-def _row_as_paid(debt):
-    return None if debt.paid_cents is None else Row(debt.account, debt.paid_cents, debt.reference)
-
-
-def _note_results(export, rejected):
-    """Update her beliefs. Return the debts that the ledger has refused, each with whether it had been sent before."""
-    refused = {}
-    for line, (debt, row) in enumerate(zip(export.debts, export.rows, strict=True), 2):
-        result = rejected.get(line)
-        if result in (None, "id_paid_before") or result.startswith("exists_with"):
-            debt.belief = PAID
-            continue
-        if row.cents is None:
-            continue
-        if result != "replaced":
-            refused[debt] = debt.belief is not NEVER_SENT
-        may_be_paid_elsewhere = debt.belief is UNSURE and export.was_run and debt.export.rows != export.rows
-        if debt.belief is not PAID and not may_be_paid_elsewhere:
-            debt.belief = REFUSED
-            debt.export = export
-    return refused
-
-
-def _described(result):
-    if result is None:
-        return "killed"
-    if not isinstance(result, Finished):
-        return result.splitlines()[0]
-    summary = result.summary
-    return f"{summary.ending}: {summary.created} paid, {summary.exists} paid before, rejected {result.rejected}"
+def _extra_run(debt):
+    return f"{period(debt.month)}-extra{debt.slot}"

@@ -1,6 +1,7 @@
-"""What a firm owes its staff, and the oracle that compares that with the payments.
+"""What a firm owes its staff, the mishaps that befall its payroll, and an oracle that knows nothing of files.
 
-The oracle knows nothing of files. For each employee and reference, it counts the debts and the payments.
+For each employee and reference, the oracle compares the number of payments in the ledger with the number that are owed,
+and with the number that `pay` has reported as paid.
 """
 
 import re
@@ -11,39 +12,30 @@ from typing import NamedTuple
 
 from tests.payment_files.payroll.bank import AMPLE_CENTS, DAY_NS, START_NS, Bank
 
-
-class Habits(NamedTuple):
-    staff_count: int
-    # Whether the references and the usual file name contain the month, and whether some wages rise each month.
-    has_dated_references: bool
-    has_dated_names: bool
-    has_raises: bool
-
-
-class Trouble(Enum):
-    """What can be wrong when a month begins."""
-
-    MISTYPED_ACCOUNT = auto()
-    UNOPENED_ACCOUNT = auto()
-    BLANK_AMOUNT = auto()
-    LACK_OF_FUNDS = auto()
-    # An employee is owed two equal payments.
-    TWIN = auto()
+REWORDED = " (final)"
 
 
 class Belief(Enum):
-    """What `pay` has told the clerk of a debt."""
+    """What the clerk believes of a debt."""
 
-    NEVER_SENT = auto()
+    NEW = auto()
     REFUSED = auto()
-    # It was in the file of a command that died.
+    # It was sent by a command that died.
     UNSURE = auto()
     PAID = auto()
 
 
+class Trouble(Enum):
+    TYPO = auto()
+    UNOPENED_ACCOUNT = auto()
+    BLANK_AMOUNT = auto()
+    NO_FUNDS = auto()
+    # The employee is owed a second, equal payment.
+    TWIN = auto()
+
+
 class Row(NamedTuple):
     account: str
-    # None if the amount is malformed.
     cents: int | None
     reference: str
 
@@ -52,29 +44,47 @@ class Row(NamedTuple):
 class Debt:
     month: int
     employee: int
-    # The number of debts that the employee already had in that month.
+    # This numbers an employee's debts of one month, from 0 for the wage.
     slot: int
     account: str
     cents: int
     reference: str
     trouble: Trouble | None = None
-    belief: Belief = Belief.NEVER_SENT
-    # The last export in which it was sent without being paid for sure.
-    export: object = None
-    # The amount of its first payment, which the clerk can read in the account's statement.
-    paid_cents: int | None = None
-    # What the clerk has appended to the employee's number, to tell the debt from its twin.
-    key_suffix: str = ""
+    is_reworded: bool = False
+    # The row as it was paid. The clerk may read it in the payee's statement.
+    paid_as: Row | None = None
+    belief: Belief = Belief.NEW
+    # The clerk's notes: the run under which she has sent it, and what she adds to the employee's number.
+    run: str = ""
+    mark: str = ""
 
     @property
-    def purpose(self):
+    def group(self):
         return self.employee, self.reference
 
     @property
     def row(self):
-        account = self.account + "x" if self.trouble is Trouble.MISTYPED_ACCOUNT else self.account
-        cents = None if self.trouble is Trouble.BLANK_AMOUNT else self.cents
-        return Row(account, cents, self.reference)
+        return Row(
+            self.account + ("x" if self.trouble is Trouble.TYPO else ""),
+            None if self.trouble is Trouble.BLANK_AMOUNT else self.cents,
+            self.reference + (REWORDED if self.is_reworded else ""),
+        )
+
+
+class Habits(NamedTuple):
+    staff: int
+    has_dated_references: bool
+    has_dated_file_names: bool
+    has_raises: bool
+
+
+class Verdict(NamedTuple):
+    """Counts of debts. A missed one is unpaid although `pay` reported success, and a stuck one is visibly unpaid."""
+
+    owed: int
+    twice: int
+    missed: int
+    stuck: int
 
 
 def period(month):
@@ -82,115 +92,102 @@ def period(month):
 
 
 class Firm:
+    """The methods up to `fix` are the events of a sequence. `back` counts months back, and `which` picks a wage."""
+
     def __init__(self, habits):
         self.habits = habits
         self.bank = Bank()
-        self.debts = []
         self.month = -1
+        self.debts = []
         self.has_funds = True
-        # What has happened, for whoever investigates a failure.
-        self.diary = []
-        self._accounts = [f"emp{employee}" for employee in range(habits.staff_count)]
-        self._month_began_ns = START_NS - 30 * DAY_NS
-        # By `Debt.purpose`: the payments, and the most that there ever were beyond the debts.
-        self._payments = Counter()
-        self._excess = Counter()
-        self._changed_purposes = set()
+        # The months whose wages come from the firm's other account.
+        self.months_of_other_payer = set()
+        self._accounts = [f"emp{number}" for number in range(habits.staff)]
         self.bank.open_accounts(self._accounts)
+        self._opened_ns = START_NS - 30 * DAY_NS
+        self._paid = Counter()
+        self._excess = Counter()
+
+    def month_before(self, back):
+        return max(self.month - back, 0)
 
     def debts_of(self, month):
         return [debt for debt in self.debts if debt.month == month]
 
-    def month_before(self, months_back):
-        return max(self.month - months_back, 0)
+    def _wage(self, back, which):
+        return self.debts_of(self.month_before(back))[which % self.habits.staff]
 
-    # What happens in the firm. `pick` is any number, and chooses an employee.
-
-    def begin_month(self, troubles):
+    def new_month(self, troubles):
         self.month += 1
-        self._month_began_ns = self.bank.now_ns = max(self.bank.now_ns, self._month_began_ns + 30 * DAY_NS)
-        self.diary.append(f"{period(self.month)} begins, with {[trouble.name for trouble, _ in troubles]}")
-        wages = [self._wage_of(employee) for employee in range(self.habits.staff_count)]
-        self.debts += wages
-        for trouble, pick in troubles:
-            wage = wages[pick % len(wages)]
+        self._opened_ns = self.bank.now_ns = max(self.bank.now_ns, self._opened_ns + 30 * DAY_NS)
+        reference = f"Wage {period(self.month)}" if self.habits.has_dated_references else "Wage"
+        for number, account in enumerate(self._accounts):
+            rise = 100 * self.month if self.habits.has_raises and number % 3 == 2 else 0
+            self.debts.append(Debt(self.month, number, 0, account, 100_000 + 1_700 * number + rise, reference))
+        for trouble, which in troubles:
+            wage = self._wage(0, which)
             if trouble is Trouble.TWIN:
-                self.owe_more(0, pick, is_twin=True)
-            elif trouble is Trouble.LACK_OF_FUNDS:
+                self.add_debt(0, which, is_twin=True)
+            elif trouble is Trouble.NO_FUNDS:
                 self.has_funds = False
-                thirds = pick % 3
-                self.bank.set_funds(sum(debt.cents for debt in wages) * thirds // 3)
-            elif wage.trouble is None:
+                self.bank.set_funds(sum(debt.cents for debt in self.debts_of(self.month)) * (which % 3) // 3)
+            elif not wage.trouble:
                 wage.trouble = trouble
                 if trouble is Trouble.UNOPENED_ACCOUNT:
                     wage.account = self._accounts[wage.employee] = f"emp{wage.employee}-{self.month}"
 
-    def _wage_of(self, employee):
-        cents = 100_000 + 1_700 * employee
-        if self.habits.has_raises and employee % 3 == 2:
-            cents += 100 * self.month
-        reference = f"Wage {period(self.month)}" if self.habits.has_dated_references else "Wage"
-        return Debt(self.month, employee, 0, self._accounts[employee], cents, reference)
-
     def wait(self, days):
         self.bank.now_ns += days * DAY_NS
 
-    def fix_troubles(self):
-        self.diary.append("all troubles are fixed")
+    def change_amount(self, back, which):
+        self._wage(back, which).cents += 37
+
+    def change_account(self, back, which):
+        employee = self._wage(back, which).employee
+        account = self._accounts[employee] = f"{self._accounts[employee]}-new"
+        self.bank.open_accounts([account])
+        for debt in self.debts_of(self.month_before(back)):
+            if debt.employee == employee:
+                debt.account = account
+
+    def change_payer(self, back):
+        self.months_of_other_payer.add(self.month_before(back))
+
+    def reword(self, back):
+        for debt in self.debts_of(self.month_before(back)):
+            debt.is_reworded = True
+
+    def add_debt(self, back, which, is_twin):
+        wage = self._wage(back, which)
+        slot = sum(debt.employee == wage.employee for debt in self.debts_of(wage.month))
+        cents = wage.cents if is_twin else 5_000 + len(self.debts)
+        reference = wage.reference if is_twin else f"Refund {len(self.debts)}"
+        self.debts.append(Debt(wage.month, wage.employee, slot, wage.account, cents, reference))
+
+    def fix(self):
         self.bank.open_accounts(debt.account for debt in self.debts)
         self.bank.set_funds(AMPLE_CENTS)
         self.has_funds = True
         for debt in self.debts:
             debt.trouble = None
 
-    def change_wage(self, months_back, pick):
-        wage = self.debts_of(self.month_before(months_back))[pick % self.habits.staff_count]
-        wage.cents += 37
-        self._changed_purposes.add(wage.purpose)
-        self.diary.append(f"the wage of emp{wage.employee} for {period(wage.month)} changes")
+    def record_payment(self, transfer, debts):
+        """Count a payment that the ledger has made for a file with these debts."""
+        group = int(re.match(r"emp(\d+)", transfer.credit_account)[1]), transfer.reference.removesuffix(REWORDED)
+        self._paid[group] += 1
+        # An excess counts at once, since a later month's debt could hide it.
+        excess = self._paid[group] - sum(debt.group == group for debt in self.debts)
+        self._excess[group] = max(self._excess[group], excess)
+        if unpaid := [debt for debt in debts if debt.group == group and not debt.paid_as]:
+            debt = min(unpaid, key=lambda debt: debt.cents != transfer.amount)
+            debt.paid_as = Row(transfer.credit_account, transfer.amount, transfer.reference)
 
-    def owe_more(self, months_back, pick, is_twin):
-        debts = self.debts_of(self.month_before(months_back))
-        wage = debts[pick % self.habits.staff_count]
-        slot = sum(debt.employee == wage.employee for debt in debts)
-        cents = wage.cents if is_twin else 5_000 + len(self.debts)
-        reference = wage.reference if is_twin else f"Refund {len(self.debts)}"
-        self.debts.append(Debt(wage.month, wage.employee, slot, wage.account, cents, reference))
-        self.diary.append(f"emp{wage.employee} is also owed {cents} as {reference!r} for {period(wage.month)}")
-
-    # The oracle.
-
-    def record_payment(self, transfer, debts_in_file):
-        employee = int(re.match(r"emp(\d+)", transfer.credit_account)[1])
-        purpose = employee, transfer.reference
-        self._payments[purpose] += 1
-        excess = self._payments[purpose] - sum(debt.purpose == purpose for debt in self.debts)
-        if excess > self._excess[purpose]:
-            self._excess[purpose] = excess
-            self.diary.append(f"  PAID TWICE: {transfer.reference!r} to emp{employee}")
-        unpaid = [debt for debt in debts_in_file if debt.purpose == purpose and debt.paid_cents is None]
-        if unpaid:
-            likeliest = min(unpaid, key=lambda debt: debt.cents != transfer.amount)
-            likeliest.paid_cents = transfer.amount
-
-    @property
-    def double_count(self):
-        return self._excess.total()
-
-    @property
-    def has_paid_an_unchanged_debt_twice(self):
-        return bool(self._excess.keys() - self._changed_purposes)
-
-    @property
-    def payment_count(self):
-        return self._payments.total()
-
-    def silently_unpaid(self):
-        """Count, by purpose, the debts that the clerk believes to be paid and that are not."""
-        believed = Counter(debt.purpose for debt in self.debts if debt.belief is Belief.PAID)
-        return believed - self._payments
-
-    def has_twins(self, purpose):
-        """Return whether some month has two equal debts with this purpose. No file can tell those apart."""
-        months = Counter(debt.month for debt in self.debts if debt.purpose == purpose)
-        return max(months.values()) > 1
+    def judge(self):
+        owed = Counter(debt.group for debt in self.debts)
+        reported = Counter(debt.group for debt in self.debts if debt.belief is Belief.PAID)
+        return Verdict(
+            owed=owed.total(),
+            twice=self._excess.total(),
+            missed=(reported - self._paid).total(),
+            stuck=(owed - (reported | self._paid)).total(),
+        )

@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftpay.payment_files.overlap import OverlapSearch
+from raftpay.payment_files.ids import KeyedIds
 from tests.payment_files.payroll.clerk import Way
-from tests.payment_files.payroll.sequences import PROMISED_WAYS, tally, tally_of_frozen_release
+from tests.payment_files.payroll.sequences import EXACT_WAYS, tally
 
 pytestmark = pytest.mark.medium
 
@@ -13,28 +13,22 @@ MANY = range(1001, 1101)
 
 
 @pytest.mark.parametrize("seeds", [pytest.param(FEW, id="few"), pytest.param(MANY, id="many", marks=pytest.mark.long)])
-@pytest.mark.parametrize("way", PROMISED_WAYS)
-def test_a_clerk_who_says_what_identifies_her_payments_pays_nobody_twice(way, seeds):
-    found = tally(seeds, way)
+@pytest.mark.parametrize("way", EXACT_WAYS)
+def test_a_clerk_with_ids_or_the_employees_number_pays_nobody_twice(way, seeds):
+    result = tally(seeds, way)
 
-    assert found.seeds_against_promise(way) == []
-    assert found.payment_count > 0.95 * found.debt_count
-    assert found.question_count > 0
-
-
-@pytest.mark.long
-def test_a_clerk_who_trusts_every_question_about_her_one_file_loses_no_wage():
-    found = tally(MANY, Way.ONE_FILE, is_trusting=True)
-
-    assert (found.paid_twice, found.left_unpaid) == ([], [])
+    assert (result.twice, result.stuck) == ([], [])
+    assert len(result.missed) <= 0.03 * len(seeds)
+    assert result.debt_count > 0
 
 
-@pytest.mark.long
-def test_a_clerk_who_gives_no_name_pays_twice_no_more_often_than_when_the_guessing_was_frozen(earlier_releases):
-    assert len(tally(MANY, Way.UNNAMED).paid_twice) <= len(tally_of_frozen_release(MANY).paid_twice)
+def test_the_oracle_notices_ids_that_depend_on_a_lines_place(monkeypatch):
+    id_of, places = KeyedIds.id_of, iter(range(10**9))
+    monkeypatch.setattr(KeyedIds, "id_of", lambda ids, parts: id_of(ids, [*parts, str(next(places) % 2)]))
+    monkeypatch.setattr("raftpay.payment_files.key_lists.KeyList.check_whole", accept)
+
+    assert tally(FEW, Way.EMPLOYEE).twice
 
 
-def test_the_oracle_notices_if_old_files_of_a_name_are_not_compared(monkeypatch):
-    monkeypatch.setattr(OverlapSearch, "add_namesakes", lambda *_: None)
-
-    assert tally(FEW, Way.NAMED).paid_twice_unchanged
+async def accept(*_):
+    pass
