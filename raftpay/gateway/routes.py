@@ -6,7 +6,7 @@ A handler's signature is its only declaration. Request decoding and the OpenAPI 
     async def put_account(call: ApiCall, body: NewAccount) -> AccountView:
 
 `query` and `body` are structs, a parameter `key` requires an Idempotency-Key header, and the docstring describes the
-operation. A handler that returns encoded JSON names its type with `Documented`.
+operation.
 """
 
 import asyncio
@@ -46,13 +46,6 @@ Handler = Callable[..., Awaitable[object]]
 def header_names(*names: str) -> tuple[str, ...]:
     """Return the header names as `istr`, which a header lookup need not convert to lower case first."""
     return tuple(map(istr, names))
-
-
-@dataclass(frozen=True)
-class Documented:
-    """Annotates the return type of a handler that encodes its reply, with the type that the OpenAPI document shows."""
-
-    kind: object
 
 
 class HeadAnswered(Exception):
@@ -173,9 +166,6 @@ def route(method: str, path: str, *, writes_ledger: bool = True, **options: Any)
     def declare(handler: Handler) -> Route:
         types = get_type_hints(handler, include_extras=True)
         decoder = msgspec.json.Decoder(types["body"]) if types.get("body", bytes) is not bytes else None
-        for note in getattr(types["return"], "__metadata__", ()):
-            if isinstance(note, Documented):
-                types["return"] = note.kind
         if "cursor" in getattr(types.get("query"), "__struct_fields__", ()):
             handler = with_bound_cursor(handler, path)
         return Route(

@@ -9,7 +9,7 @@ from msgspec.structs import asdict
 
 from raftpay.app.json_lines import event_in
 from raftpay.app.requests import transfer_of
-from raftpay.app.views import TransferView, transfer_json
+from raftpay.app.views import TransferView
 from raftpay.gateway.api.batches import BatchTransfer
 from raftpay.gateway.api.transactions import Leg
 from raftpay.gateway.api.transfers import Adjustment, NewHold, NewTransfer, Payout, Settlement
@@ -106,13 +106,6 @@ def test_the_body_of_a_single_transfer_passes_on_each_field(name):
     )
 
     assert msgspec.json.encode(body.transfer("t1")) == msgspec.json.encode(transfer_of(body.fields(id="t1")))
-
-
-@pytest.mark.parametrize("name", RECORD)
-def test_the_json_of_a_record_shows_each_field_as_the_view_does(name):
-    record = TransferRecord(**RECORD | {"value_date": None} | {name: RECORD[name]})
-
-    assert transfer_json(record, {}) == msgspec.json.encode(TransferView.of(record))
 
 
 def test_the_view_shows_every_field():

@@ -2,16 +2,13 @@
 
 import gc
 import weakref
-from array import array
 from contextlib import suppress
 from random import Random
 
 import pytest
 from msgspec.structs import replace
 
-from raftpay import native
 from raftpay.ledger import Account, AccountsQuery, BalancesQuery, Command, CreateAccounts, Ledger, UpdateAccount, days
-from raftpay.ledger.fields import encode_metadata
 from raftpay.ledger.query import account_index, account_listing, id_order, report_queries
 from raftpay.ledger.query.account_listing import AccountLister
 from raftpay.ledger.query.pagination import pages
@@ -127,19 +124,6 @@ def test_a_search_with_many_candidates_ends_its_page_early_only_for_who_may_see_
 
     assert (len(page.items), page.cursor) == ((1, "") if is_limited else (0, "ao10"))
     assert len(everything(ledger, query)) == 1
-
-
-@pytest.mark.skipif(not native.IS_COMPILED, reason="there is no compiled code to compare")
-def test_compiled_code_and_python_make_the_same_entries(monkeypatch):
-    metadata = [encode_metadata({key or "k": value, "z": key}) for key in VALUES for value in VALUES] + [""]
-    references = (VALUES * 9)[: len(metadata)]
-
-    compiled = native.searching.sorted_entries(account_index.entries_of(2**31 - 100, references, metadata))
-    empty = native.searching.sorted_entries(account_index.entries_of(0, [""], [""]))
-    monkeypatch.setattr(native, "IS_COMPILED", False)
-
-    assert list(compiled) == sorted(account_index.entries_of(2**31 - 100, references, metadata))
-    assert empty == array("Q")
 
 
 @pytest.mark.medium

@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 
 from raftpay import native
-from raftpay.history.index.lookup_format import put_cells, unhex_uuids
 from raftpay.history.parquet.codec import packed_deltas
 from raftpay.ledger import (
     TIME_MAX,
@@ -334,27 +333,6 @@ def test_texts_of_any_length_are_encoded_alike() -> None:
         assert joined_texts([texts]).as_msgpack(first, last) == msgspec.msgpack.encode(texts[first:last])
 
 
-@pytest.mark.parametrize("width", range(1, 9))
-def test_cells_of_any_width_are_put_into_rows_alike(width: int) -> None:
-    cells = np.frombuffer(Random(width).randbytes(80), "<i8")
-    for offset in range(12 - width):
-        compiled, expected = np.ones((10, 11), np.uint8), np.ones((10, 11), np.uint8)
-
-        native.sealing.put_cells(cells, compiled, offset, width)
-        put_cells(cells, expected, offset, width)
-
-        assert compiled.tolist() == expected.tolist()
-
-
-def test_uuids_are_packed_alike_whichever_byte_is_wrong() -> None:
-    data, is_named = b"01234567-89ab-cdef-0f1e-2d3c4b5a6978" * 2, np.array([1, 0, 1], np.uint8)
-    changed = [data[:at] + bytes([code]) + data[at + 1 :] for at in range(len(data)) for code in range(256)]
-
-    for one in (data[:-1], data + b"0", data[:36], *changed):
-        assert native.sealing.unhex_uuids(one, is_named) == unhex_uuids(one, is_named), one
-    assert unhex_uuids(data, is_named)[:32].hex() == "0123456789abcdef0f1e2d3c4b5a6978" + "00" * 16
-
-
 def test_texts_are_found_whole_or_in_part_and_never_across_two() -> None:
     dice = Random(1)
     for count in (0, 1, 2, 3, 50):
@@ -392,10 +370,6 @@ def test_corrupt_rows_of_a_snapshot_are_not_replayed(column: str, cell: int, err
 
     with pytest.raises(error):
         native.applying.replay(ledger._tables, block)
-
-
-def test_a_module_compiled_from_another_source_is_not_used() -> None:
-    assert not native.is_current("applying", 0)
 
 
 def test_texts_are_copied_and_compared_alike_whatever_their_length() -> None:
@@ -500,10 +474,6 @@ def test_the_requests_of_an_unlimited_caller_are_not_screened() -> None:
     request = msgspec.Raw(msgspec.msgpack.encode(CreateTransfers([Transfer("t", "a", "b", 1)], "ann")))
 
     assert Ledger().screen(request, "ann", ()) is None
-
-
-def test_a_module_without_its_source_is_taken_as_current() -> None:
-    assert native.is_current("installed_without_source", 0)
 
 
 def test_the_thread_that_syncs_raises_if_its_orders_end_without_a_stop() -> None:

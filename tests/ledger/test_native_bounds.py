@@ -179,9 +179,6 @@ def test_texts_that_end_outside_their_data_are_refused(ends: list[int]) -> None:
         lambda: native.sealing.pairs(data, ends=offsets),
         lambda: native.sealing.bounds_of(data, ends=offsets),
         lambda: native.sealing.within(data, ends=offsets, places=None, bounds={}),
-        lambda: native.searching.search_entries(
-            first=0, names=data, name_ends=offsets, texts=b"", text_ends=array("q")
-        ),
         lambda: native.TextColumn().extend_utf8(data, offsets),
     ):
         with pytest.raises(ValueError, match="outside of the data"):

@@ -9,12 +9,12 @@ reads or makes only one record, and so takes little time.
 
 from typing import Annotated, Final, Literal
 
-from msgspec import UNSET, Meta, Raw, UnsetType, structs
+from msgspec import UNSET, Meta, UnsetType, structs
 
 from raftpay.app.periods import Period
 from raftpay.app.requests import transfer_of
 from raftpay.app.view_cache import units_for
-from raftpay.app.views import PageOf, TransferView, transfer_json
+from raftpay.app.views import PageOf, TransferView
 from raftpay.gateway.fields import (
     Amount,
     Code,
@@ -40,7 +40,7 @@ from raftpay.gateway.handlers import (
     require_record,
 )
 from raftpay.gateway.problems import problem
-from raftpay.gateway.routes import ApiCall, Documented, route
+from raftpay.gateway.routes import ApiCall, route
 from raftpay.ledger import (
     AccountQuery,
     HoldsQuery,
@@ -53,9 +53,6 @@ from raftpay.ledger import (
 
 _ALL_TIME: Final = Period()
 
-# For speed, handlers return transfers as encoded JSON. `Documented` names the type for the OpenAPI document.
-TransferJson = Annotated[bytes, Documented(TransferView)]
-TransferPageJson = Annotated[PageOf[Raw], Documented(PageOf[TransferView])]
 Timeout = Annotated[Whole, Meta(ge=0, le=2**32 - 1, description="Seconds until a hold expires; 0 for never.")]
 TargetId = Annotated[Id, Meta(description="The hold to post, adjust or void, or the transfer to reverse.")]
 ExpectedCurrency = Annotated[Currency, Meta(description="If given, it must be that of the accounts.")]
@@ -181,18 +178,18 @@ def period_of(since: str, until: str) -> Period:
     return Period.between(since or None, until or None)
 
 
-async def _create(call: ApiCall, transfer: Transfer) -> TransferJson:
+async def _create(call: ApiCall, transfer: Transfer) -> TransferView:
     """Send a transfer, and return its stored record as JSON. Raises ProblemError if the ledger refuses it."""
     outcome, returned = await call.client.make_transfer(transfer)
     check_outcome(call, outcome, flags=transfer.flags)
     # The node usually returns the record with the outcome. Otherwise look it up.
     record, units = returned or await read_back(call, call.client.lookup_transfers, transfer.id)
     # A retry gets the same reply as the first request, even after a refund.
-    return transfer_json(structs.replace(record, refunded=0) if record.refunded else record, units)
+    return TransferView.of(structs.replace(record, refunded=0) if record.refunded else record, units)
 
 
 @route("PUT", "/v1/transfers/{id}", creates=True, is_quick=True)
-async def put_transfer(call: ApiCall, body: NewTransfer) -> TransferJson:
+async def put_transfer(call: ApiCall, body: NewTransfer) -> TransferView:
     """Move money.
 
     A transfer with the flag `forced` is not declined by any limit or freeze. It needs a token with the right `force`.
@@ -201,24 +198,24 @@ async def put_transfer(call: ApiCall, body: NewTransfer) -> TransferJson:
 
 
 @route("POST", "/v1/transfers", creates=True, is_quick=True)
-async def post_transfer(call: ApiCall, key: str, body: NewTransfer) -> TransferJson:
+async def post_transfer(call: ApiCall, key: str, body: NewTransfer) -> TransferView:
     """Move money, with the id in a header."""
     return await _create(call, body.transfer(key))
 
 
 @route("GET", "/v1/transfers/{id}", is_quick=True)
-async def get_transfer(call: ApiCall) -> TransferJson:
+async def get_transfer(call: ApiCall) -> TransferView:
     """Get a transfer or a hold.
 
     A 404 does not prove that an earlier request has failed. To find out for certain, send that request again.
     """
     return await record_view(
-        call, transfer_json, require_record(await call.client.lookup_transfers([call.id]), "transfer", call.id)
+        call, TransferView.of, require_record(await call.client.lookup_transfers([call.id]), "transfer", call.id)
     )
 
 
 @route("POST", "/v1/transfers/{id}/reverse", creates=True, is_quick=True)
-async def reverse_transfer(call: ApiCall, key: str, body: Settlement) -> TransferJson:
+async def reverse_transfer(call: ApiCall, key: str, body: Settlement) -> TransferView:
     """Send a transfer back, whole or in part.
 
     The flag `take_rest`, instead of an amount, reverses what earlier reversals have left. The flag `forced` reverses
@@ -228,7 +225,7 @@ async def reverse_transfer(call: ApiCall, key: str, body: Settlement) -> Transfe
 
 
 @route("POST", "/v1/accounts/{id}/empty", creates=True, is_quick=True)
-async def empty_account(call: ApiCall, key: str, body: Payout) -> TransferJson:
+async def empty_account(call: ApiCall, key: str, body: Payout) -> TransferView:
     """Pay out an account's balance.
 
     Money that is reserved by holds stays in the account, and the overdraft is never drawn, so the amount may be 0.
@@ -237,7 +234,7 @@ async def empty_account(call: ApiCall, key: str, body: Payout) -> TransferJson:
 
 
 @route("GET", "/v1/holds")
-async def list_holds(call: ApiCall, query: OpenHolds) -> TransferPageJson:
+async def list_holds(call: ApiCall, query: OpenHolds) -> PageOf[TransferView]:
     """List the open holds.
 
     Holds are in the order in which they were last changed, so a hold that changes meanwhile can appear on two pages.
@@ -250,22 +247,22 @@ async def list_holds(call: ApiCall, query: OpenHolds) -> TransferPageJson:
 
 
 @route("PUT", "/v1/holds/{id}", creates=True, is_quick=True)
-async def put_hold(call: ApiCall, body: NewHold) -> TransferJson:
+async def put_hold(call: ApiCall, body: NewHold) -> TransferView:
     """Reserve money."""
     return await _create(call, transfer_of(body.fields(id=call.id), TransferFlag.PENDING))
 
 
 @route("GET", "/v1/holds/{id}", is_quick=True)
-async def get_hold(call: ApiCall) -> TransferJson:
+async def get_hold(call: ApiCall) -> TransferView:
     """Get a hold with its `pending_status`, `captured` and `remaining`."""
     record = require_record(await call.client.lookup_transfers([call.id]), "hold", call.id)
     if not record.pending_status:
         raise problem("not_found", f"{call.id!r} is a transfer, not a hold")
-    return await record_view(call, transfer_json, record)
+    return await record_view(call, TransferView.of, record)
 
 
 @route("POST", "/v1/holds/{id}/post", creates=True, is_quick=True)
-async def post_hold(call: ApiCall, key: str, body: Settlement) -> TransferJson:
+async def post_hold(call: ApiCall, key: str, body: Settlement) -> TransferView:
     """Capture a hold, whole or in part.
 
     The rest is released, unless you give the flag `keep_rest`. With `forced`, the amount may exceed the hold.
@@ -274,7 +271,7 @@ async def post_hold(call: ApiCall, key: str, body: Settlement) -> TransferJson:
 
 
 @route("POST", "/v1/holds/{id}/adjust", creates=True, is_quick=True)
-async def adjust_hold(call: ApiCall, key: str, body: Adjustment) -> TransferJson:
+async def adjust_hold(call: ApiCall, key: str, body: Adjustment) -> TransferView:
     """Raise, lower or extend a hold.
 
     The hold keeps its id, and a refusal leaves it unchanged. The reply is the adjustment: `hold_total` is the new
@@ -288,13 +285,13 @@ async def adjust_hold(call: ApiCall, key: str, body: Adjustment) -> TransferJson
 
 
 @route("POST", "/v1/holds/{id}/void", creates=True, is_quick=True)
-async def void_hold(call: ApiCall, key: str, body: Settlement) -> TransferJson:
+async def void_hold(call: ApiCall, key: str, body: Settlement) -> TransferView:
     """Release a hold."""
     return await _create(call, transfer_of(body.fields(id=key, target_id=call.id), TransferFlag.VOID_PENDING))
 
 
 @route("GET", "/v1/transfers")
-async def list_transfers(call: ApiCall, query: TransferSearch) -> TransferPageJson:
+async def list_transfers(call: ApiCall, query: TransferSearch) -> PageOf[TransferView]:
     """List or search transfers.
 
     `reference` and `metadata` use an index, and match exactly.
@@ -317,7 +314,7 @@ async def list_transfers(call: ApiCall, query: TransferSearch) -> TransferPageJs
 
 
 @route("GET", "/v1/accounts/{id}/transfers")
-async def list_account_transfers(call: ApiCall, query: AccountTransfersParams) -> TransferPageJson:
+async def list_account_transfers(call: ApiCall, query: AccountTransfersParams) -> PageOf[TransferView]:
     """List an account's transfers and holds."""
     period = await _period_in_zone(call, query)
     paging = query.limit, query.newest_first, query.cursor
@@ -336,6 +333,6 @@ async def _period_in_zone(call: ApiCall, query: PeriodParams | TransferSearch) -
     return period_of(*await in_zone(call, query.zone, query.since, query.until))
 
 
-async def _page_of(call: ApiCall, page: Page[TransferRecord]) -> TransferPageJson:
+async def _page_of(call: ApiCall, page: Page[TransferRecord]) -> PageOf[TransferView]:
     units = await units_for(call.client, {record.currency for record in page.items})
-    return PageOf([Raw(transfer_json(record, units)) for record in page.items], page.cursor or None)
+    return PageOf([TransferView.of(record, units) for record in page.items], page.cursor or None)

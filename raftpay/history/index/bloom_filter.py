@@ -7,7 +7,7 @@ A key is given by its *fingerprint*, a 64-bit hash whose highest bit is 0 for a 
 (keys.py). The blocks are ordered by fingerprint. So those for ids come first, and only those are cached. runs.py calls
 `fill` when it writes an index file, and `sift` when it searches one.
 
-native/indexes/keys_and_filters.pxi has compiled versions of `fill` and `sift`, which are used if they were built.
+native/indexes/keys_and_filters.pxi has a compiled version of `sift`, which is used if it was built.
 """
 
 from array import array
@@ -76,13 +76,13 @@ def _bits_of(fingerprint: int) -> int:
     return bits
 
 
-def fill(blocks: Blocks, first: int, hashes: Fingerprints, shape: tuple[int, int, int, int]) -> None:
+def fill(blocks: Blocks, first: int, hashes: Fingerprints, shape: FilterShape) -> None:
     """Set the Bloom filter bits for `hashes` in `blocks`, a part of the filter that begins at block number `first`.
 
-    `shape` is a FilterShape as a plain tuple. This computes `block_of` and `_bits_of` for all keys at once.
+    This computes `block_of` and `_bits_of` for all keys at once.
     """
-    id_blocks = np.uint64(shape[0])
-    other_blocks = np.uint64(shape[1])
+    id_blocks = np.uint64(shape.id_blocks)
+    other_blocks = np.uint64(shape.other_blocks)
     fractions = hashes >> 31 & 0xFFFFFFFF
     state = hashes.copy()
     numbers = np.where(hashes >> 63, id_blocks + (fractions * other_blocks >> 32), fractions * id_blocks >> 32)

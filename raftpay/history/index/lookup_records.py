@@ -11,7 +11,7 @@ verified without the rest of its page.
 - The *directory* lists each row under both its accounts, sorted by account and then by row. Its records are blocks of
   such entries. The section `heads` has the first account of each block, and readers keep it in memory.
 
-native/queries/records.pxi has compiled versions of `copy_texts` and `put_checksums`.
+native/queries/records.pxi has a compiled version of `copy_texts`, and verifies the checksums too.
 """
 
 from collections.abc import Sequence
@@ -115,11 +115,11 @@ def pack_directory(moves: AccountMoves, place_bits: int) -> tuple[Numbers, bytes
 
 def with_checksums(records: Numbers, salt: int) -> memoryview:
     """Fill in the checksum of each record in the matrix, and return the bytes of all records."""
-    (native.paging.put_checksums if native.IS_COMPILED else put_checksums)(records.view("<u4"), salt)
+    _put_checksums(records.view("<u4"), salt)
     return memoryview(records.reshape(-1).data)
 
 
-def put_checksums(records: Numbers, salt: int) -> None:
+def _put_checksums(records: Numbers, salt: int) -> None:
     """Set the last word of each record to a weighted sum of its other words and of its number plus `salt`."""
     # ODD is an odd 64-bit constant, so its powers are odd too. The sum wraps around at 64 bits, and its upper half is
     # the checksum.

@@ -58,8 +58,6 @@ class PagedContent:
 
 def _paged(content: memoryview, first: int, first_crc: int) -> bytes:
     """Split `content` into checksummed pages that are numbered from `first`, padding the last one with zeros."""
-    if native.IS_COMPILED:
-        return native.sealing.paged(content, first, first_crc)
     starts = range(0, len(content), CONTENT_BYTES)
     padded = (bytes(content[start : start + CONTENT_BYTES]).ljust(CONTENT_BYTES, b"\0") for start in starts)
     return b"".join([page + _CRC.pack(_crc_of(page, number, first_crc)) for number, page in enumerate(padded, first)])

@@ -522,12 +522,11 @@ class _FilterWriter:
         )
 
     def add(self, hashes: Fingerprints) -> None:
-        fill = native.sealing.fill if native.IS_COMPILED else bloom_filter.fill
         while len(hashes):
             end = self._first + len(self._blocks)
             # The first `count` hashes fall into the window. Any others need a later one.
             count = bisect_left(hashes, end, key=lambda fingerprint: self._shape.block_of(int(fingerprint)))
-            fill(self._blocks, self._first, hashes[:count], (*self._shape,))
+            bloom_filter.fill(self._blocks, self._first, hashes[:count], self._shape)
             hashes = hashes[count:]
             if len(hashes):
                 self._flush()

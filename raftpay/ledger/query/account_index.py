@@ -23,18 +23,16 @@ from itertools import groupby
 from typing import Final
 from zlib import crc32
 
-from raftpay import native
 from raftpay.ledger.fields import encode_metadata
 from raftpay.ledger.row import joined_texts
 from raftpay.ledger.slices import LongWork, Slices, as_disk_job
-from raftpay.ledger.tables.account_columns import pack_texts, unpack_numbers
 from raftpay.ledger.tables.account_details import Details
 from raftpay.ledger.tables.accounts import Accounts
 
-# The number of accounts in a run. Without compiled code a run is shorter, because sorting it holds the GIL.
-RUN_ACCOUNTS: int = 65_536 if native.IS_COMPILED else 8192
+# The number of accounts in a run. A run is short, because sorting it holds the GIL.
+RUN_ACCOUNTS: int = 8192
 # One job in the thread reads this many accounts.
-JOB_ACCOUNTS: int = 4096 if native.IS_COMPILED else 1024
+JOB_ACCOUNTS: int = 1024
 # A search adds up to this many new accounts directly, on the event loop. If there are more, it builds their runs anew.
 NEW_ACCOUNTS_MAX: int = 256
 _BUILDING: Final = LongWork("index of accounts")
@@ -52,19 +50,13 @@ def hashes_of(reference: str | None, pairs: Mapping[str, str] | None) -> list[in
 
 def entries_of(first: int, references: list[str], metadata: list[str]) -> "array[int]":
     """Return the unsorted entries for consecutive accounts from number `first` on."""
-    if native.IS_COMPILED:
-        (names, name_ends) = pack_texts(references)
-        (texts, text_ends) = pack_texts(metadata)
-        ends = unpack_numbers("q", name_ends), unpack_numbers("q", text_ends)
-        return native.searching.search_entries(first, names, texts, *ends)
     keys = [(row, text.encode()) for row, text in enumerate(references, first) if text]
     keys += [(row, pair) for row, text in enumerate(metadata, first) for pair in _PAIR.findall(text.encode())]
     return array("Q", [crc32(key) << _ROW_BITS | row for row, key in keys])
 
 
 def _sorted(pieces: Iterable["array[int]"]) -> "array[int]":
-    entries = array("Q", b"".join(pieces))
-    return native.searching.sorted_entries(entries) if native.IS_COMPILED else array("Q", sorted(entries))
+    return array("Q", sorted(array("Q", b"".join(pieces))))
 
 
 class _Run:

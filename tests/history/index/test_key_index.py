@@ -191,7 +191,7 @@ def test_compiled_code_makes_the_same_keys(texts, maps):
 
 
 @compiled
-def test_compiled_code_fills_and_reads_the_same_filter(monkeypatch):
+def test_compiled_code_and_python_read_a_filter_alike(monkeypatch):
     dice, files, passed = Random(1), [], []
     hashes = array("Q", (dice.getrandbits(64) for _ in range(12_000)))
     for is_compiled in (True, False):

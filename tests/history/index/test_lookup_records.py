@@ -1,6 +1,7 @@
 """Row-major lookup files: Python and compiled code write the same bytes, and they read like columnar ones."""
 
 import lzma
+import re
 from pathlib import Path
 from random import Random
 
@@ -11,7 +12,7 @@ from raftpay import native
 from raftpay.history.chain import manifest_of
 from raftpay.history.columns import TRANSFERS, genesis, segment_of
 from raftpay.history.index import lookup_records
-from raftpay.history.index.lookup_format import encode_lookup
+from raftpay.history.index.lookup_format import encode_lookup, unhex_uuids
 from raftpay.history.index.lookup_reader import open_lookup
 from raftpay.history.index.read_cache import ReadCache
 from raftpay.storage.overlay import file_in_memory
@@ -59,7 +60,6 @@ def test_both_layouts_give_the_same_rows_and_the_same_directory(kind):
 def test_python_writes_the_bytes_that_compiled_code_writes(kind, monkeypatch):
     compiled = lookup_bytes(kind)
     monkeypatch.setattr(native.paging, "copy_texts", lookup_records.copy_texts)
-    monkeypatch.setattr(native.paging, "put_checksums", lookup_records.put_checksums)
 
     assert lookup_bytes(kind) == compiled
 
@@ -70,3 +70,13 @@ def test_python_writes_the_bytes_that_compiled_code_writes(kind, monkeypatch):
 )
 def test_rows_get_room_for_their_texts_unless_that_wastes_much_space(sizes, room):
     assert lookup_records.choose_texts_bytes(np.array(sizes, np.int64)) == room
+
+
+def test_only_uuids_in_lower_case_are_packed():
+    uuid, is_named = b"01234567-89ab-cdef-0f1e-2d3c4b5a6978", np.array([0, 1], np.uint8)
+    changed = [uuid[:at] + bytes([code]) + uuid[at + 1 :] for at in range(len(uuid)) for code in range(256)]
+
+    for text in (uuid[:-1], uuid + b"0", uuid * 2, *changed):
+        is_uuid = re.fullmatch(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", text)
+        expected = bytes(16) + bytes.fromhex(text.decode().replace("-", "")) if is_uuid else None
+        assert unhex_uuids(text, is_named) == expected, text
