@@ -1,6 +1,6 @@
 """Compiles raftpay/native/*.pyx beside their sources: for wheels, for an installation in place, and for `make`.
 
-raftpay works without it, so a missing compiler is only a warning.
+Clients and local clusters work without it, so a missing compiler is only a warning.
 """
 
 import ast
@@ -29,6 +29,8 @@ FOLDER = Path("raftpay", "native")
 # Read before any thread starts: sysconfig hands out its table while it is still filling it.
 SUFFIX, COMPILER, LINKER = sysconfig.get_config_vars("EXT_SUFFIX", "CC", "LDSHARED")
 HEADERS = Path(sysconfig.get_path("include"))
+# It is exported, so that no linker drops it as unused.
+STAMP_IN_C = '__attribute__((visibility("default"))) const char stamp_of_{}[] = "{}";\n'
 
 
 class NativeBuildHook(BuildHookInterface[Any]):
@@ -56,6 +58,9 @@ def build(root: Path) -> list[Path]:
     """Compiles the modules side by side. Returns all of them, or none after a warning: raftpay uses all or none."""
     write_constants(root)
     sources = sorted((root / FOLDER).glob("*.pyx"))
+    for module in (root / FOLDER).glob(f"*{SUFFIX}"):
+        if not module.with_name(module.name.removesuffix(SUFFIX) + ".pyx").exists():
+            module.unlink()
     if outdated := [source for source in sources if is_outdated(source)]:
         try:
             compiler = compiler_command()
@@ -70,7 +75,7 @@ def build(root: Path) -> list[Path]:
             for source in filter(is_outdated, outdated):
                 source.with_suffix(SUFFIX).unlink(missing_ok=True)
             reason = (getattr(error, "stderr", "") or str(error)).strip()
-            print(f"raftpay is not compiled and will be several times slower: {reason}", file=sys.stderr)
+            print(f"raftpay is not compiled, so it is only fit for clients and development: {reason}", file=sys.stderr)
             return []
     return [source.with_suffix(SUFFIX) for source in sources]
 
@@ -173,7 +178,12 @@ def write_constants(root: Path) -> None:
 
 def is_outdated(source: Path) -> bool:
     module = source.with_suffix(SUFFIX)
-    return not module.exists() or any(module.stat().st_mtime <= path.stat().st_mtime for path in parts_of(source))
+    return not module.exists() or stamp_of(source).encode() not in module.read_bytes()
+
+
+def stamp_of(source: Path) -> str:
+    """Returns the text in a module by which this script and raftpay/native know its sources, without loading it."""
+    return f"raftpay source {crc_of(source):08x}"
 
 
 def crc_of(source: Path) -> int:
@@ -196,15 +206,17 @@ def compile_module(compiler: list[str], source: Path) -> None:
     module = source.with_suffix(SUFFIX)
     # NDEBUG removes the asserts in Python's C headers, not ours. Debug information takes time, and would only refer
     # to a C file that is deleted.
-    flags = ["-O3", "-g0", "-fPIC", "-DNDEBUG", "-I", str(HEADERS), f"-DRAFTPAY_SOURCE={crc_of(source)}"]
+    flags = ["-O3", "-g0", "-fPIC", "-DNDEBUG", "-I", str(HEADERS)]
     flags += shlex.split(os.environ.get("CFLAGS", ""))
     with tempfile.TemporaryDirectory(dir=source.parent) as folder:
         translated = c_file_of(source)
         if not translated.exists():
             translated = Path(folder, "module.c")
             translate(source, translated)
+        stamp = Path(folder, "stamp.c")
+        stamp.write_text(STAMP_IN_C.format(source.stem, stamp_of(source)))
         made = Path(folder, module.name)
-        command = [*compiler, *flags, str(translated), "-o", str(made)]
+        command = [*compiler, *flags, str(stamp), str(translated), "-o", str(made)]
         subprocess.run(command, check=True, capture_output=True, text=True)
         # A running node keeps the module that it has loaded.
         made.replace(module)

@@ -61,7 +61,7 @@ def test_the_compiler_in_cc_is_called_with_its_arguments(tmp_path, monkeypatch, 
 
     announced, warned = capsys.readouterr().err.splitlines()
     assert announced.startswith("Compiling tiny.pyx with sh.")
-    assert warned.endswith("slower: called with --mine")
+    assert warned.endswith("development: called with --mine")
 
 
 @pytest.mark.skipif(not (hatch_build.HEADERS / "Python.h").exists(), reason="needs Python's headers")

@@ -123,3 +123,14 @@ def quota_notes(statuses: Sequence[NodeStatus]) -> list[str]:
                 "file, and restart the changed nodes one by one."
             )
     return notes
+
+
+def build_notes(statuses: Sequence[NodeStatus]) -> list[str]:
+    """Return a note if any of these nodes runs the ledger in Python."""
+    names = [status.name for status in statuses if not status.is_compiled]
+    if not names:
+        return []
+    return [
+        f"The ledger is not compiled on {', '.join(names)}, which makes it several times slower. Install raftpay as "
+        "docs/start.md#install says, and restart one node at a time, without RAFTPAY_PURE."
+    ]

@@ -4,8 +4,6 @@ from array import array
 from collections.abc import Callable, Mapping
 from typing import Any, Self, TypeVar
 
-SOURCE_CRC: int
-
 # At run time, TextColumn has only those methods of a list that the ledger uses.
 class TextColumn(list[str]):
     def utf8(self) -> bytes: ...

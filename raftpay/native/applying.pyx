@@ -53,7 +53,6 @@ cdef extern from *:
     #define raftpay_end_of(column) (((arrayobject *)(column))->data.as_longlongs + Py_SIZE(column))
     #define raftpay_set_size(column, size) ((column)->ob_size = (size))
     """
-    const uint32_t RAFTPAY_SOURCE
     const uint64 RAFTPAY_HASH_MASK
     # Starts loading memory into the CPU cache. Waiting for memory is most of the cost of a large ledger.
     void prefetch "raftpay_prefetch" (const void *place) noexcept
@@ -95,9 +94,6 @@ cdef enum:
     USES_CREDIT = CLOSING_CREDIT | BALANCING_CREDIT
 
 cdef int64 PAYLOAD_BYTES_MAX = 0xFFFFFFFF
-
-# hatch_build.py passes in the CRC-32 of the sources, so that a stale build can be detected.
-SOURCE_CRC = RAFTPAY_SOURCE
 
 include "tables/columns.pxi"
 include "tables/ids_and_deadlines.pxi"

@@ -3,13 +3,10 @@
 from collections.abc import Callable, Iterator
 from typing import Any
 
-SOURCE_CRC: int
-
 class NotAtOnce(Exception): ...
 class FilesLocked(NotAtOnce): ...
 
 # Any stands for numpy arrays, which this package does not import, and for the classes of higher layers.
-def put_checksums(records: Any, salt: int) -> None: ...
 def copy_texts(data: bytes, sizes: Any, targets: Any, rows: Any, long_texts: Any) -> None: ...
 
 class File:

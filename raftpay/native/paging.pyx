@@ -28,7 +28,6 @@ ctypedef long long int64
 ctypedef unsigned long long uint64
 
 cdef extern from *:
-    const uint32_t RAFTPAY_SOURCE
     ctypedef unsigned long long uint128 "unsigned __int128"
     int leading_zeros "__builtin_clz" (uint32_t number) noexcept nogil
     int trailing_zeros "__builtin_ctz" (uint32_t number) noexcept nogil
@@ -39,9 +38,6 @@ include "generated/paging.pxi"
 cdef enum:
     # This module does not know the columns from this index on.
     LATER = EXPIRES_AT + 1
-
-# hatch_build.py passes in the CRC-32 of the sources, so that a stale build can be detected.
-SOURCE_CRC = RAFTPAY_SOURCE
 
 include "indexes/cached_reads.pxi"
 include "queries/records.pxi"

@@ -16,7 +16,6 @@ ctypedef long long int64
 ctypedef unsigned long long uint64
 
 cdef extern from *:
-    const uint32_t RAFTPAY_SOURCE
     int leading_zeros "__builtin_clzll" (uint64 number) noexcept nogil
     uint64 swapped "__builtin_bswap64" (uint64 number) noexcept nogil
     void prefetch "__builtin_prefetch" (const void *place) noexcept nogil
@@ -29,9 +28,6 @@ cdef enum:
     # A 64-bit number may start in the middle of a byte, so reading it can touch nine bytes.
     CHECKED_BYTES = 9
     COLUMNS_MAX = 64
-
-# hatch_build.py passes in the CRC-32 of the sources, so that a stale build can be detected.
-SOURCE_CRC = RAFTPAY_SOURCE
 
 
 cdef uint8_t *_put_varint(uint8_t *to, uint64 number) noexcept nogil:
@@ -182,51 +178,6 @@ def unpack_deltas(bytes page not None, Py_ssize_t at, int64[::1] cells not None)
     if not 0 <= at <= size:
         raise ValueError("a page ends within its numbers")
     return at
-
-
-def put_cells(const int64[::1] cells not None, uint8_t[:, ::1] rows not None, Py_ssize_t offset, int width):
-    """Write a column into fixed-width rows, like `put_cells` in history/index/lookup_format.py."""
-    assert rows.shape[0] == len(cells) and 0 < width <= 8 and 0 <= offset <= rows.shape[1] - width
-    cdef Py_ssize_t row
-    cdef uint8_t *to
-    cdef const uint8_t *cell
-    with nogil:
-        for row in range(cells.shape[0]):
-            to, cell = &rows[row, offset], <const uint8_t *>&cells[row]
-            # Two fixed-size copies, which may overlap, compile to single instructions.
-            if width >= 4:
-                memcpy(to, cell, 4)
-                memcpy(to + width - 4, cell + width - 4, 4)
-            else:
-                to[0], to[width // 2], to[width - 1] = cell[0], cell[width // 2], cell[width - 1]
-
-
-cdef uint8_t[256] _DIGITS = [int(chr(code), 16) if chr(code) in "0123456789abcdef" else 16 for code in range(256)]
-cdef uint8_t[16] _PAIRS = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34]
-
-
-def unhex_uuids(bytes data not None, const uint8_t[::1] is_named not None):
-    """Pack UUID strings into 16 bytes each, like `unhex_uuids` in history/index/lookup_format.py."""
-    cdef bytes packed = PyBytes_FromStringAndSize(NULL, 16 * len(is_named))
-    cdef uint8_t *to = <uint8_t *>PyBytes_AS_STRING(packed)
-    cdef const uint8_t *text = <const uint8_t *>PyBytes_AS_STRING(data)
-    cdef const uint8_t *end = text + len(data)
-    cdef uint8_t high, low, seen = 0
-    cdef Py_ssize_t row, place
-    with nogil:
-        for row in range(is_named.shape[0]):
-            if not is_named[row]:
-                memset(to + 16 * row, 0, 16)
-                continue
-            if end - text < 36 or not text[8] == text[13] == text[18] == text[23] == c"-":
-                seen = 16
-                break
-            for place in range(16):
-                high, low = _DIGITS[text[_PAIRS[place]]], _DIGITS[text[_PAIRS[place] + 1]]
-                to[16 * row + place] = high << 4 | low
-                seen |= high | low
-            text += 36
-    return packed if seen < 16 and text == end else None
 
 
 def replay(

@@ -1,14 +1,6 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True
 """The main loop of the thread that syncs the journal to disk (storage/fsync.py)."""
 
-from libc.stdint cimport uint32_t
-
-cdef extern from *:
-    const uint32_t RAFTPAY_SOURCE
-
-# hatch_build.py passes in the CRC-32 of the sources, so that a stale build can be detected.
-SOURCE_CRC = RAFTPAY_SOURCE
-
 cdef extern from *:
     """
     #include <errno.h>

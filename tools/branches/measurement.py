@@ -75,9 +75,6 @@ class Measurement:
         copy = self._copy_of(source)
         copy.parent.mkdir(parents=True, exist_ok=True)
         if source.suffix == ".pyx":
-            # raftpay uses only extensions that were compiled from its sources.
-            crc = hatch_build.crc_of(source)
-            text = text.replace("SOURCE_CRC = RAFTPAY_SOURCE", f"SOURCE_CRC = {crc}")
             text += CYTHON_MAPPING.format(path=self._reached)
             # Cython takes a module's full name from the packages around it.
             for package in source.relative_to(self._root).parents[:-1]:

@@ -192,24 +192,6 @@ cdef inline uint32_t _checksum(const uint32_t *block, uint64 number) noexcept no
     return <uint32_t>(total >> 32) or 1
 
 
-def fill(uint32_t[:, ::1] blocks not None, uint64 first, const uint64[::1] prints not None, tuple described not None):
-    """Set the Bloom filter bits of each fingerprint, like `fill` in history/index/bloom_filter.py."""
-    cdef Shape shape = Shape(described[0], described[1], described[2], described[3])
-    cdef Py_ssize_t place
-    cdef uint64 state
-    cdef uint32_t bit
-    cdef uint32_t *block
-    assert blocks.shape[1] == FILTER_WORDS + 1
-    with nogil:
-        for place in range(prints.shape[0]):
-            state = prints[place]
-            assert _block_of(state, &shape) - first < <uint64>blocks.shape[0]
-            block = &blocks[_block_of(state, &shape) - first, 0]
-            for _ in range(FILTER_BITS_PER_KEY):
-                bit = _next_bit(&state)
-                block[bit >> 5] |= 1U << (bit & 31)
-
-
 def sift(array prints not None, array places not None, tuple described not None, uint8_t[::1] memory, read):
     """Return the places whose fingerprints pass the Bloom filter, like `sift` in history/index/bloom_filter.py."""
     cdef Shape shape = Shape(described[0], described[1], described[2], described[3])

@@ -1,5 +1,5 @@
 # Reads texts that are passed as their concatenated UTF-8 and an array of the offsets at which they end. Part of
-# sealing.pyx and of searching.pyx.
+# sealing.pyx.
 
 cdef array _PLACES = array("q"), _PRINTS = array("Q")
 cdef int64 _NO_CELL = 0

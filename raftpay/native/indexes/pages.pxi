@@ -1,4 +1,4 @@
-# Reads and writes checksummed pages (pages.py and runs.py in history/index/). Part of sealing.pyx. A read returns None
+# Reads checksummed pages (pages.py and runs.py in history/index/). Part of sealing.pyx. A read returns None
 # if a page is corrupt or would block, and the Python code then finds out which.
 
 from cpython.buffer cimport PyBUF_READ
@@ -37,22 +37,6 @@ cdef bint _is_intact(const char *page, int64 number, uint32_t first_crc) except 
     cdef uint32_t crc
     memcpy(&crc, page + CONTENT_BYTES, 4)
     return _crc_of(page, number, first_crc) == crc
-
-
-def paged(const uint8_t[::1] content not None, int64 first, uint32_t first_crc):
-    """Split the content into pages with checksums, like `_paged` in history/index/pages.py."""
-    cdef Py_ssize_t place, size, count = (len(content) + CONTENT_BYTES - 1) // CONTENT_BYTES
-    cdef bytes pages = PyBytes_FromStringAndSize(NULL, count * PAGE_BYTES)
-    cdef char *page = PyBytes_AS_STRING(pages)
-    cdef uint32_t crc
-    for place in range(count):
-        size = min(<Py_ssize_t>CONTENT_BYTES, len(content) - place * CONTENT_BYTES)
-        memcpy(page, &content[place * CONTENT_BYTES], size)
-        memset(page + size, 0, CONTENT_BYTES - size)
-        crc = _crc_of(page, first + place, first_crc)
-        memcpy(page + CONTENT_BYTES, &crc, 4)
-        page += PAGE_BYTES
-    return pages
 
 
 def content_of(bytes pages not None, int64 first, uint32_t first_crc):

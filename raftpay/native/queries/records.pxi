@@ -1,4 +1,4 @@
-# Writes and verifies the records of a row-major lookup file (history/index/lookup_records.py). Part of paging.pyx.
+# Verifies the records of a lookup file, and copies texts into them (history/index/lookup_records.py). Part of paging.pyx.
 
 cdef enum:
     RECORD_BYTES_MAX = 640
@@ -23,15 +23,6 @@ cdef inline bint _is_intact(const char *record, int64 size, uint64 seed) noexcep
     cdef uint32_t stored
     memcpy(&stored, record + size - 4, 4)
     return _checksum(record, size // 4 - 1, seed) == stored
-
-
-def put_checksums(uint32_t[:, ::1] records not None, uint64 salt):
-    """Set the last word of each record, like `put_checksums` in history/index/lookup_records.py."""
-    cdef Py_ssize_t number, words = records.shape[1] - 1
-    assert 0 <= words < RECORD_WORDS_MAX
-    with nogil:
-        for number in range(records.shape[0]):
-            records[number, words] = _checksum(<const char *>&records[number, 0], words, salt + number)
 
 
 def copy_texts(

@@ -1,0 +1,139 @@
+"""What starts, and what refuses to, when the extensions are missing or stale."""
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import hatch_build
+from raftpay.admin.probe import probe
+from raftpay.config import load
+from raftpay.local.cluster import LocalCluster
+from tests.manual import ROOT
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.usefixtures("processes")
+
+RAFTPAY = (sys.executable, "-m", "raftpay_cli")
+RUN_N1 = (*RAFTPAY, "node", "run", "--name", "n1")
+
+
+@pytest.fixture
+def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A copy of the package without extensions, which new processes import. It has a cluster file of three nodes."""
+    shutil.copytree(ROOT / "raftpay", tmp_path / "raftpay", ignore=shutil.ignore_patterns("*.so"))
+    cluster = LocalCluster(tmp_path)
+    cluster.open()
+    cluster.stop()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.delenv("RAFTPAY_PURE", raising=False)
+    return tmp_path
+
+
+@pytest.fixture
+def stale(clone: Path) -> Path:
+    """An extension whose source includes a file that has changed since. It is the newer of the two files."""
+    source = clone / hatch_build.FOLDER / "paging.pyx"
+    stamp = hatch_build.stamp_of(source)
+    with hatch_build.parts_of(source)[-1].open("a") as included:
+        included.write("# A later commit.\n")
+    source.with_suffix(hatch_build.SUFFIX).write_text(stamp)
+    return source.with_suffix(hatch_build.SUFFIX)
+
+
+def run(*command: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+
+
+def mark_for_development() -> None:
+    path = Path("cluster.toml")
+    path.write_text(path.read_text().replace("[cluster]", "[cluster]\ndevelopment = true"))
+
+
+def check_that_n1_runs_in_python() -> None:
+    address = load("cluster.toml").node("n1").client
+    with subprocess.Popen(RUN_N1) as node:
+        try:
+            wait_until(lambda: probe(address))
+            assert not probe(address).is_compiled
+        finally:
+            node.kill()
+
+
+def test_an_uncompiled_node_refuses_to_start_and_leaves_no_data(clone: Path) -> None:
+    refused = run(*RUN_N1)
+
+    assert refused.returncode == 2
+    assert all(words in refused.stderr for words in ("not compiled", "`make compile`", "RAFTPAY_PURE=1"))
+    assert not (clone / "n1").exists()
+
+
+def test_an_uncompiled_node_of_a_development_cluster_starts(clone: Path) -> None:
+    mark_for_development()
+
+    check_that_n1_runs_in_python()
+
+
+def test_a_node_that_is_told_to_run_in_python_starts_beside_a_stale_extension(stale: Path, monkeypatch) -> None:
+    monkeypatch.setenv("RAFTPAY_PURE", "1")
+
+    check_that_n1_runs_in_python()
+
+
+def test_a_local_cluster_needs_no_compiler_and_doctor_says_so(clone: Path) -> None:
+    with LocalCluster(clone / "local") as cluster:
+        cluster.wait_ready()
+
+        doctor = run(*RAFTPAY, "doctor", "--config", str(cluster.config_path))
+
+    assert "not compiled on n1, n2, n3" in doctor.stdout
+
+
+@pytest.mark.parametrize(
+    "command", [RUN_N1, (*RAFTPAY, "up"), (*RAFTPAY, "up", "--detach")], ids=["node", "up", "detached"]
+)
+def test_a_stale_extension_stops_even_a_development_cluster(stale: Path, command: tuple[str, ...]) -> None:
+    mark_for_development()
+
+    refused = run(*command)
+
+    assert refused.returncode
+    assert "is stale" in refused.stderr
+    assert "Run `make compile`" in refused.stderr
+
+
+def test_a_stale_extension_stops_neither_a_client_nor_the_version(stale: Path) -> None:
+    client = run(sys.executable, "-c", "from raftpay import Client; from raftpay.testing import InMemoryClient")
+    version = run(*RAFTPAY, "--version")
+
+    assert (client.returncode, client.stderr, version.returncode) == (0, "", 0)
+    assert "ledger: stale" in version.stdout
+
+
+def test_without_a_compiler_the_build_removes_stale_and_abandoned_extensions(clone, stale, monkeypatch) -> None:
+    stale.with_name(f"abandoned{hatch_build.SUFFIX}").touch()
+    monkeypatch.setenv("LDSHARED", "no-such-compiler")
+
+    assert hatch_build.build(clone) == []
+
+    assert [*stale.parent.glob("*.so")] == []
+    assert "ledger: in Python" in run(*RAFTPAY, "--version").stdout
+
+
+def test_make_demo_passes_a_stale_extension_by(clone: Path, stale: Path) -> None:
+    for name in ("Makefile", "bench", "tools"):
+        (clone / name).symlink_to(ROOT / name)
+    program = clone / ".venv/bin/raftpay"
+    program.parent.mkdir(parents=True)
+    # The demo takes long, so only the check that would stop it runs.
+    check = f"{sys.executable} -c 'from raftpay import native; native.check_not_stale()'"
+    program.write_text(f'#!/bin/sh\n[ "$1" != demo ] || exec {check}\nexec {" ".join(RAFTPAY)} "$@"\n')
+    program.chmod(0o755)
+
+    made = run("make", "--assume-old=.venv/installed", "demo")
+
+    assert made.returncode == 0, made.stderr
+    assert "run `make compile`" in made.stdout
