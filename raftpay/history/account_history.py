@@ -184,7 +184,7 @@ class AccountHistory:
         numbers = self._segments(account, query.first, query.last)[:: -1 if query.newest_first else 1]
         while numbers:
             scan = partial(self._pager.rows, account, query, min(looked_at_max - looked_at, _ROWS_PER_SLICE))
-            part, numbers = yield from self._slice(account, numbers, scan, _has_next_row)
+            part, numbers = yield from self._slice(partial(self._scan, account, numbers, scan, _has_next_row))
             rows += part.rows
             looked_at = looked_at + part.looked_at
             limit = query.limit - len(part.rows)
@@ -203,32 +203,43 @@ class AccountHistory:
                 yield
         return AccountRows(rows, looked_at, None)
 
-    def last_account_row(self, account: int, *, last: int, time: int) -> Slices[AccountRow | None]:
-        """Return the account's newest row with a number below `last` and a timestamp of at most `time`, or None."""
-        found = None
-        numbers = self._segments(account, 0, last)
-        numbers = range(numbers.start, min(numbers.stop, self._floors.end_until(time)))[::-1]
-        while numbers:
-            scan = partial(self._pager.last_row, account, last, min(time, TIME_MAX))
-            found, numbers = yield from self._slice(account, numbers, scan, bool)
-            if numbers:
-                yield
-        return found
+    def last_account_rows(self, accounts: Sequence[int], *, last: int, time: int) -> Slices[list[AccountRow | None]]:
+        """Return each account's newest row with a number below `last` and a timestamp of at most `time`, or None."""
+        found = list[AccountRow | None]()
+        time = min(time, TIME_MAX)
+        end = min(self._segments(0, 0, last).stop, self._floors.end_until(time))
+        # The segments that are left to search for each account, newest first.
+        left = [range(end - 1, bisect_right(self._sealed.account_ends, account) - 1, -1) for account in accounts]
 
-    def _slice(
+        def work() -> None:
+            # Only finished scans are recorded, so an attempt that must wait for the disk can be repeated.
+            for place, account in enumerate(accounts[len(found) :], len(found)):
+                scan = partial(self._pager.last_row, account, last, time)
+                row, left[place] = self._scan(account, left[place], scan, bool)
+                if left[place]:
+                    return
+                found.append(row)
+
+        while True:
+            yield from self._slice(work)
+            if len(found) == len(accounts):
+                return found
+            yield
+
+    def _scan(
         self, account: int, numbers: range, scan: Callable[[Iterator[int]], Answer], is_end: Callable[[Answer], bool]
-    ) -> Slices[tuple[Answer, range]]:
+    ) -> tuple[Answer, range]:
         """Call `scan` with the next few segments that may have rows of the account, taken from the list `numbers`.
 
         Return the scan's result and the segments still to scan. None are left if `is_end(result)` is true.
         """
+        chosen = self._index.segments_with(account, numbers)
+        found = scan(islice(chosen, _SEGMENTS_PER_SLICE))
+        return found, range(0) if is_end(found) else range(next(chosen, numbers.stop), numbers.stop, numbers.step)
 
-        def work() -> tuple[Answer, range]:
-            chosen = self._index.segments_with(account, numbers)
-            found = scan(islice(chosen, _SEGMENTS_PER_SLICE))
-            return found, range(0) if is_end(found) else range(next(chosen, numbers.stop), numbers.stop, numbers.step)
-
-        answer: tuple[Answer, range] = yield from self._read(work)
+    def _slice(self, work: Callable[[], Answer]) -> Slices[Answer]:
+        """Run `work`, which calls `_scan`, without blocking the event loop."""
+        answer: Answer = yield from self._read(work)
         if self._index.damaged:
             # The answer is still right, because a damaged index file counts as naming all of its segments. Have the
             # node rebuild the file. A leader also hands over if the report says that reads must scan many segments.

@@ -245,6 +245,14 @@ def _while_all_missing(numbers: list[int], missing: MissingSegments) -> list[int
     return numbers if all(number in missing for number in numbers) else []
 
 
+def _with_heads(parts: Iterator[tuple[int, range]], head_rows: int) -> Iterator[tuple[int, range]]:
+    """Split off the first rows of each part. They usually fill the page, and then the others need not be read."""
+    for number, places in parts:
+        yield number, places[:head_rows]
+        if rest := places[head_rows:]:
+            yield number, rest
+
+
 class SealedFiles:
     """Answers the ledger's queries (`SealedHistory`) from an archive's files, even while another thread adds some."""
 
@@ -441,7 +449,7 @@ class SealedFiles:
         if query.is_keyed:
             return (yield from self._search(query, currencies))
         found: list[LedgerRow] = []
-        for number, places in self._parts(query):
+        for number, places in _with_heads(self._parts(query), 2 * query.limit + 1):
             remaining_query = structs.replace(query, limit=query.limit - len(found))
             found += yield from self._read(partial(self._rows_in, number, places, remaining_query, currencies))
             if len(found) == query.limit:
@@ -523,7 +531,9 @@ class SealedFiles:
         if query.currency is not None:
             debits = self._archive.lookup(number).columns(places, ("debit",))["debit"].tolist()
             are_wanted &= np.array([currencies[debit] == query.currency for debit in debits], np.bool_)
-        return self._ledger_rows(number, np.asarray(places)[are_wanted].tolist()[: query.limit])
+        # A range of rows is read faster than a list of the same rows.
+        wanted = places if are_wanted[: query.limit].all() else np.asarray(places)[are_wanted].tolist()
+        return self._ledger_rows(number, wanted[: query.limit])
 
     def moves(self, first: int, last: int) -> Slices[list[Moves]]:
         types = {column.name: column.type for column in COLUMNS}
@@ -608,5 +618,5 @@ class SealedFiles:
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
         return self._accounts.account_rows(account, query, looked_at_max=looked_at_max)
 
-    def last_account_row(self, account: int, *, last: int, time: int) -> Slices[AccountRow | None]:
-        return self._accounts.last_account_row(account, last=last, time=time)
+    def last_account_rows(self, accounts: Sequence[int], *, last: int, time: int) -> Slices[list[AccountRow | None]]:
+        return self._accounts.last_account_rows(accounts, last=last, time=time)

@@ -364,8 +364,8 @@ class TransferQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     """Asks for the transfers that match every given field. A field that is None matches everything.
 
     time_from, time_to: as in AccountQuery.
-    metadata: key-value pairs that each transfer must have. Put the rarest pair first: unless a reference is given, only
-    the first pair is looked up in an index.
+    metadata: key-value pairs that each transfer must have. If your token is limited to some accounts, put the rarest
+    pair first, because then only the reference, or else the first pair, is looked up in an index.
     """
 
     reference: str | None = None

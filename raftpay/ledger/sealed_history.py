@@ -249,8 +249,11 @@ class SealedHistory(Protocol):
         If `looked_at_max` or the query's limit is 0, the caller needs only `next_row`.
         """
 
-    def last_account_row(self, account: int, *, last: int, time: int) -> Slices[AccountRow | None]:
-        """Return the account's newest row, expiries included, with a number below `last` and a timestamp <= `time`."""
+    def last_account_rows(self, accounts: Sequence[int], *, last: int, time: int) -> Slices[list[AccountRow | None]]:
+        """Return each account's newest row, expiries included, with a number below `last` and a timestamp <= `time`.
+
+        All accounts may be read without a yield, so ask for a few dozen at most.
+        """
 
 
 class BalanceReader(Protocol):

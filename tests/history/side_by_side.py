@@ -118,5 +118,10 @@ def check_accounts(pair: SideBySide) -> None:
             query,
         )
         last, time = query.last, pair.dice.choice((query.time_from, query.time_to))
-        answer = run_slices(pair.files.last_account_row(account, last=last, time=time))
-        assert answer == run_slices(pair.plain.last_account_row(account, last=last, time=time)), (account, last, time)
+        accounts = [account, *pair.dice.choices(range(len(pair.maker.state.account_ids) + 1), k=3)]
+        answer = run_slices(pair.files.last_account_rows(accounts, last=last, time=time))
+        assert answer == run_slices(pair.plain.last_account_rows(accounts, last=last, time=time)), (
+            accounts,
+            last,
+            time,
+        )

@@ -156,7 +156,7 @@ def test_segments_before_an_account_was_opened_are_not_read_for_it(monkeypatch: 
         run_slices(pair.files.account_rows(account, RowQuery(0, 120, 1000), looked_at_max=1000))
         assert set(asked) == read
         asked.clear()
-        run_slices(pair.files.last_account_row(account, last=120, time=2**63 - 1))
+        run_slices(pair.files.last_account_rows([account], last=120, time=2**63 - 1))
         assert set(asked) <= read
 
 

@@ -156,8 +156,11 @@ class SealedInMemory:
         rest = walk[looked_at:]
         return AccountRows(rows, looked_at, rest[0].ledger_row.row if rest else None)
 
-    def last_account_row(self, account: int, *, last: int, time: int) -> Slices[AccountRow | None]:
+    def last_account_rows(self, accounts: Sequence[int], *, last: int, time: int) -> Slices[list[AccountRow | None]]:
         yield
+        return [self._last_row(account, last, time) for account in accounts]
+
+    def _last_row(self, account: int, last: int, time: int) -> AccountRow | None:
         past = [
             row
             for row in self.histories.get(account, [])

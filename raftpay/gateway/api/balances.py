@@ -111,7 +111,7 @@ async def get_balances(call: ApiCall, query: PagedSumsParams) -> BalancesPage:
     All pages show the same instant. A date in `at` means the end of that day. If your token is limited to some
     accounts, give their `prefix`. If no account matches, there are no items.
 
-    Each page reads all accounts of the prefix again. To list many thousands of groups, use `/v1/balances.csv`.
+    To get all groups in one request, use `/v1/balances.csv`.
     """
     ledger_query, finality = await query.query(call, query.limit, query.cursor)
     sheet = await call.client.balances(ledger_query)

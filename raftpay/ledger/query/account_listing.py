@@ -22,6 +22,7 @@ from raftpay.ledger.records import AccountRecord, AccountsQuery
 from raftpay.ledger.slices import LongWork, Slices
 from raftpay.ledger.tables.account_details import Details
 from raftpay.ledger.tables.accounts import Accounts
+from raftpay.ledger.tables.totals import IdRange
 
 # One page looks at this many accounts at most, and a search at fewer, because it decodes their metadata. Either takes a
 # few milliseconds.
@@ -29,8 +30,8 @@ SCANNED_MAX: int = 16_384
 CANDIDATES_MAX: int = 2048
 # A page skips at most this many accounts that lack its prefix.
 _SKIPPED_MAX: Final = 1 << 20
-# The details of this many accounts are read first. Each further read doubles their number.
-_FIRST_READ: Final = 128
+# The details of this many accounts are read between two yields.
+_READ_AT_ONCE: Final = 128
 _SEARCHING: Final = LongWork("limited search")
 
 # The accounts of a page, and the number of the account at which the next page begins, or None at the end.
@@ -83,15 +84,19 @@ class AccountLister:
         # How many of the collected accounts are known to have the prefix. Without another filter, each is a match.
         prefixed_count = 0
         wanted = SCANNED_MAX if has_filter else query.limit
+        id_range = IdRange.of_prefix(query.prefix)
         while end < min(len(self._accounts), first + _SKIPPED_MAX) and count < SCANNED_MAX and prefixed_count < wanted:
-            if block_matches := (yield from self._order.try_find(query.prefix, end, len(self._accounts))):
+            if block_matches := (yield from self._order.try_find(id_range, end, len(self._accounts))):
                 end, rows = block_matches
                 parts.append(rows)
                 prefixed_count += len(rows)
                 yield
             else:
                 block_end = end - end % id_order.BLOCK_ACCOUNTS + id_order.BLOCK_ACCOUNTS
-                parts.append(range(end, end := min(block_end, len(self._accounts), end + SCANNED_MAX - count)))
+                # Without a prefix, each account has it.
+                size = SCANNED_MAX - count if query.prefix else min(wanted, SCANNED_MAX) - count
+                parts.append(range(end, end := min(block_end, len(self._accounts), end + size)))
+                prefixed_count += 0 if query.prefix else len(parts[-1])
             count += len(parts[-1])
         return [*chain(*parts)], end
 
@@ -168,11 +173,17 @@ class AccountLister:
         return found
 
     def _read_more(self, rows: Sequence[int], query: AccountsQuery, known: dict[int, Details]) -> Slices[None]:
-        """Add the details of the next accounts that may match to `known`."""
+        """Add to `known` the details of the next accounts that may match: enough for a page, or as many as it has."""
         unread = (row for row in rows if row not in known and self._may_match(row, query))
-        batch = list(islice(unread, max(len(known), min(_FIRST_READ, query.limit + 1))))
-        known.update(zip(batch, (yield from self._accounts.details.read(batch)), strict=True))
-        yield
+        wanted = islice(unread, max(len(known), query.limit + 1))
+        # Stop early once the metadata could fill a page, but always double what is known.
+        count_min = 2 * len(known)
+        size = 0
+        while (size <= self._metadata_max or len(known) < count_min) and (batch := [*islice(wanted, _READ_AT_ONCE)]):
+            details = yield from self._accounts.details.read(batch)
+            known.update(zip(batch, details, strict=True))
+            size += sum([len(metadata) for _, metadata in details])
+            yield
 
     def _may_match(self, row: int, query: AccountsQuery) -> bool:
         """Return whether the account matches the query, apart from its reference and its metadata."""

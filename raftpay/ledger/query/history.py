@@ -105,9 +105,9 @@ class EmptySealedHistory:
         yield from ()
         return AccountRows((), 0, None)
 
-    def last_account_row(self, account: int, *, last: int, time: int) -> Slices[AccountRow | None]:
+    def last_account_rows(self, accounts: Sequence[int], *, last: int, time: int) -> Slices[list[AccountRow | None]]:
         yield from ()
-        return None
+        return [None] * len(accounts)
 
 
 # The ids that a command names: all that may be on disk, the transfers that it reverses, and the transactions that it
@@ -648,7 +648,7 @@ class RowHistory:
         base = self._tables.transfers.base
         if recent is not None or base == self._tables.transfers.first_number:
             return recent
-        return (yield from self._sealed.last_account_row(account, last=base, time=time))
+        return (yield from self._sealed.last_account_rows([account], last=base, time=time))[0]
 
 
 def transfers_in(requests: Sequence[object]) -> list[Transfer]:

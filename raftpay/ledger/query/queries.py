@@ -65,6 +65,8 @@ ACCOUNT_ROWS_PER_PAGE_MAX: Final = 1024
 ACCOUNT_ITEMS_PER_PAGE_MAX: Final = 256
 # A page ends once its items have this many characters of metadata in total.
 METADATA_PER_PAGE_MAX: Final = 512 * 1024
+# A search with several keys reads this many rows of each, to find the rarest.
+_PROBED_ROWS: Final = 16
 
 _CURSOR: Final = re.compile(r"([athp])([on])([0-9]{1,19})")
 _DIRECTIONS: Final = get_args(Direction)
@@ -394,15 +396,32 @@ class Queries:
         cursor = read_cursor(query.cursor, _TRANSFERS, newest_first=newest_first)
         span = yield from self._history.rows_between(query.time_from, query.time_to)
         span = _resumed(span, cursor, newest_first=newest_first)
+        # A limited caller's search uses its first key, or the end of a page would tell something about hidden rows.
+        indexed = query if prefix else (yield from self._with_rarest_key(query, span))
         # If rows are filtered after they are read, more than `limit` of them may be needed to fill the page.
         row_query, resume_row = _row_query(
-            query, span, TRANSFERS_PER_PAGE_MAX if prefix or _has_second_key(query) else limit
+            indexed, span, TRANSFERS_PER_PAGE_MAX if prefix or _has_second_key(query) else limit
         )
         found, last_examined = yield from self._search(row_query, query, prefix)
         if last_examined is not None:
             next_row = last_examined + (-1 if newest_first else 1)
             resume_row = next_row if span[0] <= next_row < span[1] else None
         return Page((yield from self._records(found)), write_cursor(_TRANSFERS, resume_row, newest_first=newest_first))
+
+    def _with_rarest_key(self, query: TransferQuery, span: tuple[int, int]) -> Slices[TransferQuery]:
+        """Return the query with only one of its keys, the reference or a pair: that whose next rows reach farthest."""
+        choices = [replace(query, metadata=None)] if query.reference else []
+        choices += [replace(query, reference=None, metadata=dict([pair])) for pair in (query.metadata or {}).items()]
+        if len(choices) < 2:
+            return query
+        reaches = list[int]()
+        for choice in choices:
+            rows = yield from self._history.rows(_row_query(choice, span, _PROBED_ROWS)[0])
+            if len(rows) < _PROBED_ROWS:
+                return choice
+            reaches.append(-rows[-1].row if query.newest_first else rows[-1].row)
+            yield
+        return choices[reaches.index(max(reaches))]
 
     def _search(
         self, row_query: RowQuery, query: TransferQuery, prefix: str

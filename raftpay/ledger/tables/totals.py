@@ -20,6 +20,19 @@ from raftpay.ledger.tables.row_store import RowStore
 
 # The trial balance yields after summing this many accounts, which takes a millisecond or two.
 _ACCOUNTS_AT_ONCE: Final = 65_536 if native.IS_COMPILED else 2048
+# This sorts after every character of an id.
+_AFTER_ALL_CHARACTERS: Final = "\x7f"
+
+
+class IdRange(NamedTuple):
+    """The account ids with `low <= id < high`."""
+
+    low: str
+    high: str
+
+    @classmethod
+    def of_prefix(cls, prefix: str) -> "IdRange":
+        return cls(prefix, prefix + _AFTER_ALL_CHARACTERS)
 
 
 class AccountGroups(NamedTuple):
@@ -41,19 +54,37 @@ class AccountGroups(NamedTuple):
 
     def name_of(self, account_id: str) -> str | None:
         """Return the name of the account's group, or None if the account is not part of the sum."""
-        prefix, depth, hidden, after, until = self
+        prefix, _, hidden, after, until = self
         if not account_id.startswith(prefix) or (hidden and account_id.startswith(hidden)):
             return None
-        parts = account_id.split(":", depth)
-        name = account_id
-        if len(parts) > depth:
-            last_colon_end = len(account_id) - len(parts[-1])
-            name = account_id[: max(len(prefix), last_colon_end)]
+        name = self._shortened(account_id)
         if after and name <= after:
             return None
         if until and name > until:
             return None
         return name
+
+    @property
+    def id_range(self) -> IdRange:
+        """The ids of the sum's accounts. They are consecutive, because names have the same order as their ids."""
+        low, high = IdRange.of_prefix(self.prefix)
+        return IdRange(
+            max(low, self.end_of(self.after)) if self.after else low,
+            min(high, self.end_of(self.until)) if self.until else high,
+        )
+
+    def end_of(self, name: str) -> str:
+        """Return a text that sorts after the ids of this group, and not after any id of a later group."""
+        # "shop:" at depth 1 has all ids that begin with it. "shop" is a single account, which "shop2" may follow.
+        shared = self._shortened(name + _AFTER_ALL_CHARACTERS)
+        return shared + _AFTER_ALL_CHARACTERS if len(shared) <= len(name) else name + "\0"
+
+    def _shortened(self, account_id: str) -> str:
+        parts = account_id.split(":", self.depth)
+        if len(parts) <= self.depth:
+            return account_id
+        last_colon_end = len(account_id) - len(parts[-1])
+        return account_id[: max(len(self.prefix), last_colon_end)]
 
 
 class GroupSums:
