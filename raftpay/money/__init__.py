@@ -101,11 +101,11 @@ def parse(text: str, currency: str, *, exponent: int | None = None) -> int:
 def format(amount: int, currency: str, *, exponent: int | None = None) -> str:
     """Return minor units as text with all decimals of the currency, such as "12.34" or "-0.05"."""
     places = exponent_of(currency) if exponent is None else exponent
-    digits = str(abs(amount)).rjust(places + 1, "0")
-    sign = "-" if amount < 0 else ""
     if places == 0:
-        return sign + digits
-    return f"{sign}{digits[:-places]}.{digits[-places:]}"
+        return str(amount)
+    # `zfill` puts its zeros after a minus sign.
+    digits = str(amount).zfill(places + (2 if amount < 0 else 1))
+    return f"{digits[:-places]}.{digits[-places:]}"
 
 
 def _describe_valid_form(places: int) -> str:

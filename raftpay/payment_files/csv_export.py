@@ -6,6 +6,7 @@ Transfers and accounts become lines that `raftpay pay` and `raftpay account load
 
 import io
 from collections.abc import Iterable
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -78,6 +79,7 @@ _LINE_COLUMNS: Final = (
 # The columns of a report of totals, which has one row for each group of accounts and currency.
 SUMS: Final = ("balance", "debits_posted", "credits_posted", "debits_pending", "credits_pending")
 GROUP_COLUMNS: Final = ("group", "currency", "accounts", *SUMS)
+_sums_of: Final = attrgetter(*SUMS)
 
 
 def line_columns(period: Period) -> tuple[str, ...]:
@@ -106,7 +108,7 @@ def line_cells(line: StatementLine, period: Period, decimals: int) -> tuple[obje
 
 def group_cells(line: GroupTotals, decimals: int) -> tuple[str, ...]:
     """Return the totals of one group of accounts as cells, in the order of GROUP_COLUMNS."""
-    figures = (money.format(getattr(line, name), line.currency, exponent=decimals) for name in SUMS)
+    figures = [money.format(figure, line.currency, exponent=decimals) for figure in _sums_of(line)]
     return line.group, line.currency, str(line.accounts), *figures
 
 

@@ -67,6 +67,8 @@ def test_what_is_no_amount_is_refused_with_what_was_found_and_expected(text: str
         (0, "EUR", "0.00"),
         (5, "EUR", "0.05"),
         (-5, "EUR", "-0.05"),
+        (-99, "EUR", "-0.99"),
+        (-100, "EUR", "-1.00"),
         (123456, "EUR", "1234.56"),
         (1234, "JPY", "1234"),
         (-1234, "JPY", "-1234"),

@@ -7,8 +7,9 @@ load` and `account close` are defined beside the commands whose code they share.
 With `follows_switch`, the client also finds a standby cluster that has taken over, if --address lists it.
 """
 
-from collections.abc import Iterator
-from typing import Any, Final
+from collections.abc import Iterator, Mapping
+from importlib import import_module
+from typing import Any, ClassVar, Final
 
 import click
 from rich.table import Table
@@ -42,8 +43,6 @@ from raftpay_cli.ledger_client import (
 )
 from raftpay_cli.output import emit, format_time, key_value_table, say, styled_word, table
 from raftpay_cli.payments.options import SEARCH_HELP, label_rows, metadata_option
-from raftpay_cli.payments.pay import load
-from raftpay_cli.payments.transaction import close
 from raftpay_cli.settings import CliSettings
 
 LIST_LIMIT: Final = 100
@@ -55,13 +54,24 @@ _OWN_UNIT_ADVICE: Final = (
 _FLAGS: Final = {"no_overdraft": "debits_must_not_exceed_credits", "no_surplus": "credits_must_not_exceed_debits"}
 
 
-@click.group(cls=CliGroup)
+class _AccountGroup(CliGroup):
+    """Imports `load` and `close` only when they are needed, because their modules take long to load."""
+
+    _MODULES: ClassVar[Mapping[str, str]] = {"load": "pay", "close": "transaction"}
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return sorted([*self.commands, *self._MODULES])
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name not in self._MODULES:
+            return super().get_command(ctx, cmd_name)
+        command: click.Command = getattr(import_module(f"raftpay_cli.payments.{self._MODULES[cmd_name]}"), cmd_name)
+        return command
+
+
+@click.group(cls=_AccountGroup)
 def account() -> None:
     """Open, show, freeze or close accounts, or change their overdraft limit or metadata."""
-
-
-account.add_command(load)
-account.add_command(close)
 
 
 @account.command()

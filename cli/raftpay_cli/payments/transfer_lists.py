@@ -115,7 +115,7 @@ def history(
         if record is None:
             return report_not_found("account", account_id, settings)
         if is_csv:
-            all_lines = _history_lines(client, msgspec.structs.replace(query, limit=QUERY_LIMIT_MAX))
+            all_lines = _history_lines(client, msgspec.structs.replace(query, limit=QUERY_LIMIT_MAX), is_brief=True)
             rows = (
                 [format_time(change.timestamp), *_history_cells(record, change, transfer), record.currency]
                 for change, transfer in islice(all_lines, limit)
@@ -134,16 +134,23 @@ def history(
     return ExitCode.OK
 
 
-def _history_lines(client: Client, query: AccountQuery) -> Iterator[HistoryLine]:
-    """Iterate over an account's history, and fetch its pages as they are needed."""
-    return items_of(partial(_history_page, client), query, {})
+def _history_lines(client: Client, query: AccountQuery, *, is_brief: bool = False) -> Iterator[HistoryLine]:
+    """Iterate over an account's history, and fetch its pages as they are needed.
+
+    With `is_brief`, a transfer may lack `refunded`, which only a lookup by id gives.
+    """
+    return items_of(partial(_history_page, client, is_brief=is_brief), query, {})
 
 
-def _history_page(client: Client, query: AccountQuery) -> Page[HistoryLine]:
+def _history_page(client: Client, query: AccountQuery, *, is_brief: bool) -> Page[HistoryLine]:
     """Fetch one page of an account's balance changes, and pair each with its transfer."""
     page = client.account_balances(query)
-    ids = [change.transfer_id for change in page.items if change.transfer_id]
-    by_id = dict(zip(ids, client.lookup_transfers(ids), strict=True)) if ids else {}
+    # A page of transfers costs a node a tenth of as many lookups. Only a lookup has all of a hold's current state, and
+    # the two pages differ if payments arrive between them.
+    listed = client.account_transfers(query).items if is_brief else []
+    by_id: dict[str, TransferRecord | None] = {each.id: each for each in listed if not each.pending_status}
+    if ids := [change.transfer_id for change in page.items if change.transfer_id and change.transfer_id not in by_id]:
+        by_id.update(zip(ids, client.lookup_transfers(ids), strict=True))
     return Page([(change, by_id.get(change.transfer_id)) for change in page.items], page.cursor)
 
 
@@ -182,6 +189,8 @@ def _history_cells(
 
 def _history_kind(transfer: TransferRecord) -> str:
     """Return the text for the "kind" column. It marks holds as pending, so that they are not mistaken for payments."""
+    if not transfer.flags:
+        return ""
     if transfer.is_successor:
         return "pending, continued"
     if transfer.flags & TransferFlag.ADJUST:
