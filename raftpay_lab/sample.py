@@ -22,7 +22,6 @@ from typing import Final, NamedTuple
 
 from raftpay import money
 from raftpay.errors import ConfigError
-from raftpay.payment_files.csv_export import ACCOUNT_COLUMNS
 from raftpay.payment_files.ids import digest
 from raftpay.payment_files.iso20022 import values
 from raftpay.payment_files.iso20022.message import PAYMENTS_MAX
@@ -78,6 +77,7 @@ def _pain001_payment(row: tuple[str, ...]) -> str:
 
 
 ACCOUNTS_MIN: Final = 40
+ACCOUNT_COLUMNS: Final = ("id", "currency", "code", "reference", "flags", "overdraft_limit")
 PAYMENT_COLUMNS: Final = ("id", "debit_account", "credit_account", "amount", "currency", "code", "reference")
 
 # These are the values of `code`: the kind of an account's owner, and the purpose of a payment.

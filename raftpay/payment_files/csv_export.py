@@ -1,8 +1,4 @@
-"""Formats the ledger's data as rows of CSV, with amounts in the decimals of their currency.
-
-Transfers and accounts become lines that `raftpay pay` and `raftpay account load` can read back, for the files that
-`raftpay reconcile` writes. Statements and totals become reports that are the same from the command line and over HTTP.
-"""
+"""Formats statements and totals as rows of CSV, which are the same from the command line and over HTTP."""
 
 import io
 from collections.abc import Iterable
@@ -14,62 +10,9 @@ import msgspec
 from raftpay import money
 from raftpay.app.periods import Period
 from raftpay.app.statement import StatementLine
-from raftpay.ledger import AccountRecord, GroupTotals, Transfer
-from raftpay.ledger.flags import PENDING
-from raftpay.money.units import NO_UNITS, Units
+from raftpay.ledger import GroupTotals
 from raftpay.payment_files.csv_writer import CsvWriter
-from raftpay.payment_files.forms import ACCOUNT_FLAGS, TIMEOUT_S_MAX
 from raftpay.payment_files.iso20022.values import END_TO_END_ID, time_text
-
-PAYMENT_COLUMNS: Final = (
-    "debit_account",
-    "credit_account",
-    "amount",
-    "currency",
-    "id",
-    "code",
-    "reference",
-    "pending",
-    "timeout_s",
-)
-ACCOUNT_COLUMNS: Final = ("id", "currency", "code", "reference", "flags", "overdraft_limit")
-
-
-def fits_in_line(payment: Transfer) -> bool:
-    """Return whether a line of a payments file can express this transfer's flags and timeout exactly."""
-    return payment.flags in (0, PENDING) and payment.timeout_s <= TIMEOUT_S_MAX
-
-
-def payment_line(payment: Transfer, units: Units = NO_UNITS) -> list[str]:
-    """Return a transfer as the cells of one CSV line, in the order of PAYMENT_COLUMNS."""
-    return [
-        payment.debit_account,
-        payment.credit_account,
-        money.format(payment.amount or 0, payment.currency, exponent=units.get(payment.currency)),
-        payment.currency,
-        payment.id,
-        str(payment.code),
-        payment.reference,
-        "true" if payment.flags else "",
-        str(payment.timeout_s or ""),
-    ]
-
-
-def account_line(account: AccountRecord, units: Units = NO_UNITS) -> list[str]:
-    """Return an account as the cells of one CSV line, in the order of ACCOUNT_COLUMNS.
-
-    The flags `linked` and `imported` are left out, because an accounts file cannot set them.
-    """
-    limit = account.overdraft_limit
-    return [
-        account.id,
-        account.currency,
-        str(account.code),
-        account.reference,
-        "|".join(name for name, flag in ACCOUNT_FLAGS.items() if account.flags & flag),
-        money.format(limit, account.currency, exponent=units.get(account.currency)) if limit else "",
-    ]
-
 
 # The columns of a statement. Those from `id` to `reference` have the same names as in a file for `raftpay pay`.
 _LINE_COLUMNS: Final = (

@@ -144,9 +144,7 @@ class MistakeFilter:
 
 
 def _withhold(finding: TransferFinding, suspicion: str, advice: str) -> TransferFinding:
-    """Leave a lost transfer to the operator, without a command. A finding for which nothing is owed is unchanged."""
+    """Leave a lost transfer to the operator. A finding for which nothing is owed is unchanged."""
     if not finding.may_be_owed:
         return finding
-    return replace(
-        finding, fate=TransferFate.DECIDE, why=f"{suspicion}: {advice}", suspicion=suspicion, is_withheld=True
-    )
+    return replace(finding, fate=TransferFate.DECIDE, why=f"{suspicion}: {advice}", suspicion=suspicion)

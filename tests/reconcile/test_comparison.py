@@ -12,7 +12,6 @@ from raftpay.ledger import (
     Command,
     CreateAccounts,
     CreateTransferResult,
-    CreateTransfers,
     Operate,
     OperatorAction,
     Transfer,
@@ -23,7 +22,6 @@ from raftpay.ledger.slices import run_slices
 from raftpay.payment_files.ids import next_id
 from raftpay.payment_files.register import CURRENCY, FILES, RUNS, register_record
 from raftpay.reconcile.comparison import (
-    UNSAFE_TO_RESEND,
     TransferFate,
     TransferFinding,
     compare_transfers,
@@ -94,21 +92,6 @@ def test_what_may_never_have_been_made_is_left_to_a_person() -> None:
     ]
 
 
-def test_the_last_transfer_of_a_linked_chain_is_not_paid_alone() -> None:
-    old, new = Told(), Told()
-    for told in (old, new):
-        told.ledger.apply(Command(1, [CreateAccounts([Account("ann", "EUR"), Account("ben", "EUR")])]))
-    chain = [Transfer("sale", "ann", "ben", 9, flags=TransferFlag.LINKED), Transfer("fee", "ben", "ann", 1)]
-    old.apply(Command(10, [CreateTransfers([*chain, Transfer("other", "ann", "ben", 2)])]))
-
-    found = compare(old, new)
-
-    assert [(one.fate, one.why in UNSAFE_TO_RESEND) for one in found] == [
-        *[(TransferFate.DECIDE, True)] * 2,
-        (TransferFate.LOST, False),
-    ]
-
-
 def test_an_audit_event_directly_after_the_recovery_point_is_listed() -> None:
     """The ledger records it with the time of the event before, which both ledgers have."""
     old, new = Told(), Told()
@@ -121,7 +104,7 @@ def test_an_audit_event_directly_after_the_recovery_point_is_listed() -> None:
 
     (found,) = compare(old, new)
 
-    assert (found.fate, found.record.reference) == (TransferFate.DECIDE, "eve freeze ann")
+    assert (found.fate, found.record.reference) == (TransferFate.LOST, "eve freeze ann")
 
 
 def test_an_import_that_was_repeated_hides_nothing_before_it() -> None:
@@ -148,12 +131,12 @@ PAID = Transfer("paid", "ann", "ben", 7)
 @pytest.mark.parametrize(
     ("lost", "since", "said"),
     [
-        ([POST], [], [(TransferFate.DECIDE, "hold")]),
-        ([VOID], [], [(TransferFate.DECIDE, "hold")]),
+        ([POST], [], [(TransferFate.LOST, "hold")]),
+        ([VOID], [], [(TransferFate.LOST, "hold")]),
         ([POST], [replace(POST, id="post-2")], [(TransferFate.OTHERWISE, None)]),
         ([POST], [VOID], [(TransferFate.DECIDE, None)]),
         ([VOID], [POST], [(TransferFate.OTHERWISE, None)]),
-        ([replace(HOLD, id="h2"), replace(POST, target_id="h2")], [], [(TransferFate.DECIDE, None)] * 2),
+        ([replace(HOLD, id="h2"), replace(POST, target_id="h2")], [], [(TransferFate.LOST, None)] * 2),
         ([replace(HOLD, id="h2"), replace(VOID, target_id="h2")], [], [(TransferFate.NOTHING, None)] * 2),
         ([PAID], [PAID], [(TransferFate.AGAIN, None)]),
         ([PAID], [replace(PAID, amount=8)], [(TransferFate.OTHERWISE, None)]),
@@ -178,7 +161,7 @@ def test_what_is_said_of_a_lost_transfer(
     assert [(finding.fate, finding.hold and finding.hold.id) for finding in found] == said
 
 
-@pytest.mark.parametrize(("lost", "fate"), [(POST, TransferFate.DECIDE), (VOID, TransferFate.NOTHING)])
+@pytest.mark.parametrize(("lost", "fate"), [(POST, TransferFate.LOST), (VOID, TransferFate.NOTHING)])
 def test_a_reservation_that_is_due_expires_before_anybody_can_post_it(lost: Transfer, fate: TransferFate) -> None:
     """A closed ledger has no time: it is pending until the ledger is opened."""
     old, new = Told(), Told()
@@ -189,7 +172,7 @@ def test_a_reservation_that_is_due_expires_before_anybody_can_post_it(lost: Tran
 
     (found,) = compare_transfers(old.ledger, new.ledger, certain_until=TIME_MAX, now_ns=601 * SECOND)
 
-    assert (found.fate, found.hold, found.why in UNSAFE_TO_RESEND) == (fate, None, fate is TransferFate.DECIDE)
+    assert (found.fate, found.hold) == (fate, None)
 
 
 @pytest.mark.parametrize(

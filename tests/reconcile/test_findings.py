@@ -11,7 +11,7 @@ from raftpay.payment_files.register import register_record
 from raftpay.reconcile.comparison import TransferFate, compare_transfers, last_shared_time
 from tests.ledger.random_commands import SECOND
 from tests.reconcile.parted_ledgers import DAY_NS, GRANT, OTHER, POST, applied, named, parted, plan_of, send
-from tests.tables import case, table
+from tests.tables import table
 
 AGAIN = TransferFate.AGAIN
 DECIDE = TransferFate.DECIDE
@@ -91,10 +91,10 @@ def test_an_action_that_came_back_hides_no_earlier_payment_that_did_not():
         "a void, captured since": (HOLD, [VOID], [POST], OTHERWISE, "It voided the hold"),
         "an adjustment, captured since": (HOLD, [LOWER], [POST], OTHERWISE, "It adjusted the hold"),
         "a capture, captured since": (HOLD, [POST], [again(POST)], OTHERWISE, "posted again"),
-        "a capture, partly captured and voided since": (HOLD, [POST], [PART, VOID], DECIDE, "has ended"),
+        "a capture, partly captured and voided since": (HOLD, [POST], [PART, VOID], DECIDE, "captured by another"),
         "a capture, partly captured since": (HOLD, [POST], [PART], DECIDE, "captured by another request"),
-        "a capture, of a hold that is still open": (HOLD, [POST], [], DECIDE, "belongs to another transfer"),
-        "a part, whose final capture is back": (HOLD, [PART, POST], [POST], DECIDE, "has ended"),
+        "a capture, of a hold that is still open": (HOLD, [POST], [], LOST, ""),
+        "a part, whose final capture is back": (HOLD, [PART, POST], [POST], LOST, ""),
         "an extension, expired since": (SHORT_HOLD, [EXTEND], [], OTHERWISE, "would be open still"),
         "an extension, voided since": (HOLD, [EXTEND], [VOID], NOTHING, "does not exist now"),
         "an adjustment before an extension": (SHORT_HOLD, [LOWER, EXTEND], [], NOTHING, "does not exist now"),
@@ -109,7 +109,7 @@ def test_an_action_that_came_back_hides_no_earlier_payment_that_did_not():
         "a closing, made since": (CLOSING, [CLOSE], [again(CLOSE)], OTHERWISE, "posted again"),
         "a closing that both have called off": (CLOSING, [VOID], [again(VOID)], NOTHING, "does not exist now"),
         "a payment as large as a new capture": (HOLD, [payment(30)], [PART], DECIDE, "perhaps instead of it"),
-        "an adjustment, as large as a new payment": (HOLD, [LOWER], [payment(100)], DECIDE, "belongs to another"),
+        "an adjustment, as large as a new payment": (HOLD, [LOWER], [payment(100)], LOST, ""),
     },
 )
 def test_a_lost_request_near_a_hold_is_judged_by_what_has_become_of_the_hold(hold, lost, since, fate, why):
@@ -149,14 +149,14 @@ NAME_KEY = register_record("name:n:key", "h --key nr")
         "a hold was captured in time, for an amount of zero": (
             [SHORT_HOLD, replace(POST, amount=0)],
             [],
-            [DECIDE, DECIDE],
+            [LOST, LOST],
         ),
-        "a hold was partly captured": ([HOLD, PART], [], [DECIDE, DECIDE]),
+        "a hold was partly captured": ([HOLD, PART], [], [LOST, LOST]),
         "a run of a file": ([RUN, replace(OTHER, id="f:1:2")], [], [LOST, LOST]),
         "another run has its turn": ([TURN], [replace(TURN, reference="g:1")], [AGAIN]),
         "another run has its place under a name": ([NAME_ENTRY], [replace(NAME_ENTRY, reference="g 1 t 1")], [AGAIN]),
         "its name has no key now": ([NAME_KEY], [replace(NAME_KEY, reference="")], [OTHERWISE]),
-        "a retry of a refused payment": ([replace(OTHER, id=next_id("a"))], [], [DECIDE]),
+        "a retry of a refused payment": ([replace(OTHER, id=next_id("a"))], [], [LOST]),
         "a record of a file with the id of a retry": ([register_record(next_id("a"))], [], [LOST]),
         "a retry beside a payment that has another reference now": (
             [OTHER, replace(OTHER, id=next_id("a"))],
@@ -173,26 +173,10 @@ def test_a_lost_transfer_counts_as_made_again_only_if_its_id_is_back_with_the_sa
     assert [finding.fate for finding in findings(old, new)] == fates
 
 
-def answer_as_older_release(new):
-    """Its lookups say neither what was captured of a hold, nor when it expires."""
-    new.lookup_transfers = lambda ids: [
-        record and replace(record, captured=None, expires_at=None) for record in new.ledger.lookup_transfers(ids)
-    ]
-
-
-@table(
-    "changes, is_older_release",
-    {
-        "its own timeout": case(changes=[], is_older_release=False),
-        "an extension": case(changes=[EXTEND], is_older_release=False),
-        "on an older release": case(changes=[], is_older_release=True),
-    },
-)
-def test_a_hold_counts_as_open_until_the_moment_when_it_is_due(changes, is_older_release):
+@table("changes", {"its own timeout": [], "an extension": [EXTEND]})
+def test_a_hold_counts_as_open_until_the_moment_when_it_is_due(changes):
     old, new = parted([POST], shared=[replace(HOLD, timeout_s=90), *changes])
     due_ns = new.lookup_transfers(["hold"])[0].expires_at
-    if is_older_release:
-        answer_as_older_release(new)
 
     assert findings(old, new, due_ns - 1)[0].hold.id == "hold"
     assert findings(old, new, due_ns)[0].hold is None

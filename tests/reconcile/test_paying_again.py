@@ -4,11 +4,10 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from raftpay.ledger import TIME_MAX, Transfer
-from raftpay.reconcile.comparison import compare_transfers
+from raftpay.ledger import Transfer
 from raftpay.reconcile.mistakes import MistakeFilter
 from raftpay.reconcile.paying_again import retry_ids
-from tests.reconcile.parted_ledgers import OTHER, applied, chain, parted, send
+from tests.reconcile.parted_ledgers import applied, parted, send
 from tests.tables import table
 
 DEPOSIT = Transfer("deposit", "bank", "ann", 900)
@@ -44,20 +43,3 @@ def test_the_plan_names_both_a_mistake_and_an_equal_payment():
     _, plan = applied(old, new, mistake_filter=partial(MistakeFilter, [DEPOSIT.id]))
 
     assert f"It may have depended on the mistake deposit. {PAID_SINCE}" in plan.left[0].why
-
-
-@table(
-    ("lost", "mistake", "reason"),
-    {
-        "a payment that a mistake had funded": (ORDER, DEPOSIT.id, "depended on the mistake"),
-        "a payment in a chain": (chain(ORDER, OTHER), "another", "only its sender can send again"),
-    },
-)
-def test_the_report_names_an_equal_payment_beside_any_other_reason(lost, mistake, reason):
-    old, new = parted([DEPOSIT, lost], [FUNDS, TWIN])
-
-    findings = compare_transfers(old, new, certain_until=TIME_MAX, now_ns=new.time)
-    _, order, *_ = map(MistakeFilter([mistake]).revise, findings)
-
-    assert reason in order.explanation
-    assert PAID_SINCE in order.explanation

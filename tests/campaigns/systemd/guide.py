@@ -66,10 +66,6 @@ def offer_old_wheel(node: str, wheel: str) -> str:
     return for_node(commands("scp OLD_WHEEL", ("OLD_WHEEL", wheel)), node)
 
 
-def delete_journal_marks(node: str) -> str:
-    return for_node(commands("/var/lib/raftpay/data-n1/journal-marks"), node)
-
-
 def access_page() -> str:
     return "".join(blocks(ROOT / "docs/operate/access.md", "sh")).replace(" n2", "")
 

@@ -36,7 +36,6 @@ def test_the_manual_has_the_commands_that_the_hosts_are_given() -> None:
     assert all([guide.access_page(), guide.backup_upkeep(), guide.rebuild_n3(), guide.pause()])
     assert "old.whl host3:" in guide.offer_old_wheel("n3", "old.whl")
     assert "new.whl[server]" in guide.set_up_verify_host("new.whl")
-    assert "data-n3" in guide.delete_journal_marks("n3")
     assert "in 3 4;" in guide.restore_on_the_other_hosts("ticket")
     assert "in 1 3 4;" in guide.start_restored_nodes()
     assert "host3" in guide.read_restore_log("n3", "0")
