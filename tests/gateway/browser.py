@@ -63,11 +63,13 @@ PREFERENCES = {
 class Browser(webdriver.Firefox):
     """errors: what the console has shown as errors: uncaught ones, and those that a script logged."""
 
-    def __init__(self, home: Path, **preferences: object) -> None:
+    def __init__(self, home: Path, *, program: str = "", **preferences: object) -> None:
+        """program: a Firefox of the system, instead of conda-forge's."""
         options = webdriver.FirefoxOptions()
-        options.binary_location = str(PROGRAMS / "bin/FirefoxApp/firefox")
+        options.binary_location = program or str(PROGRAMS / "bin/FirefoxApp/firefox")
         options.add_argument("-headless")
         options.enable_bidi = True
+        options.accept_insecure_certs = True  # Tests sign their own certificates.
         for name, value in (PREFERENCES | {"network.proxy.socks_port": free_ports(1)[0]} | preferences).items():
             options.set_preference(name, value)
         # The same fonts on every machine, in a place that the browser's sandbox may read.
@@ -80,7 +82,7 @@ class Browser(webdriver.Firefox):
             "PATH": os.environ["PATH"],
             "HOME": str(home),
             "TMPDIR": str(home),
-            "LD_LIBRARY_PATH": str(PROGRAMS / "lib"),
+            "LD_LIBRARY_PATH": "" if program else str(PROGRAMS / "lib"),
             "FONTCONFIG_FILE": str(fonts),
         }
         # With the driver's path given, Selenium looks for none and downloads nothing.

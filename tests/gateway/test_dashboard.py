@@ -2,15 +2,19 @@
 
 import asyncio
 import contextlib
+import os
 import re
+import shutil
 import signal
+import subprocess
 from urllib.parse import quote, urlencode
 
 import pytest
 from selenium.webdriver import ActionChains, Keys
 from selenium.webdriver.common.by import By
 
-from raftpay import AsyncClient, Client
+from bench.traffic.proxies import proxy
+from raftpay import Account, AccountFlag, AsyncClient, Client, OperatorAction
 from raftpay.gateway import server
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.local.cluster import LocalCluster
@@ -18,10 +22,11 @@ from raftpay.local.ports import free_ports
 from raftpay.protocol import Operations, RelayRequest, Role, SteerRelayRequest
 from raftpay.protocol.relays import RelayProgress, RelayReport
 from raftpay_lab.drills import dashboard_routes
-from tests.conftest import own_cluster
+from tests.campaigns.systemd import debian
+from tests.conftest import QUICK, own_cluster
 from tests.gateway.browser import Browser, raftpay_up
 from tests.gateway.card_business import fill
-from tests.gateway.web import in_thread
+from tests.gateway.web import certify, in_process, in_thread
 from tests.unbalanced_cluster import with_money_from_nowhere
 
 cluster = own_cluster
@@ -39,11 +44,14 @@ def downloads(tmp_path_factory):
     return tmp_path_factory.mktemp("downloads")
 
 
+def saving_to(folder):
+    saving = {"folderList": 2, "dir": str(folder), "alwaysOpenPanel": False}
+    return {f"browser.download.{name}": value for name, value in saving.items()}
+
+
 @pytest.fixture(scope="module")
 def browser(tmp_path_factory, downloads):
-    saving = {"folderList": 2, "dir": str(downloads), "alwaysOpenPanel": False}
-    preferences = {f"browser.download.{name}": value for name, value in saving.items()}
-    with Browser(tmp_path_factory.mktemp("browser"), **preferences) as firefox:
+    with Browser(tmp_path_factory.mktemp("browser"), **saving_to(downloads)) as firefox:
         firefox.resize(1240, 900)
         yield firefox
 
@@ -103,6 +111,39 @@ def rows_of(page):
     return page.execute_script(f"return {rows}.map((row) => [...row.cells].map((cell) => cell.textContent))")
 
 
+def fill_in(page, **values):
+    for name, value in values.items():
+        page.execute_script("arguments[0].value = arguments[1]", page.one(f'.filters [name="{name}"]'), value)
+
+
+def figures_of(page):
+    return dict(zip(page.texts("#ledger dt"), page.texts("#ledger dd"), strict=True))
+
+
+def saved(page, folder, pattern):
+    """Presses the first download button, and takes the file that arrives out of the folder."""
+    page.one("#ledger .download").click()
+    (file,) = page.wait(lambda: [file for file in folder.glob(pattern) if file.stat().st_size])
+    lines = file.read_text().splitlines()
+    file.unlink()
+    return lines
+
+
+@contextlib.contextmanager
+def on_a_phone(page):
+    page.resize(360, 700)
+    try:
+        yield
+    finally:
+        page.resize(1240, 900)
+
+
+def overflowing(page, selector):
+    """The texts of the elements whose content is wider than they are."""
+    found = "[...document.querySelectorAll(arguments[0])].filter((one) => one.scrollWidth > one.clientWidth)"
+    return page.execute_script(f"return {found}.map((one) => one.textContent.slice(0, 80))", selector)
+
+
 def test_a_statement_is_opened_by_keyboard_and_has_exact_amounts(up, page):
     tab_to(page, "#search input")
     press(page, "an", Keys.ENTER)
@@ -137,6 +178,7 @@ def test_the_search_finds_ids_references_and_metadata(up, page):
     assert [row[1] for row in ledger(page, search=HOSTILE)] == ["open", "open", "open", "small"]
     assert ledger(page, search="nobody") == []
     assert page.texts("#ledger-body p")[0].startswith("Nothing found")
+    assert page.texts("#ledger-body p")[1].startswith("A declined payment is found only by its id")
 
 
 def test_hostile_text_stays_text(up, page):
@@ -150,11 +192,27 @@ def test_hostile_text_stays_text(up, page):
 
 def test_a_phone_need_not_scroll_sideways(up, page):
     ledger(page, account="ann")
-    page.resize(360, 700)
-    widths = page.execute_script("return [document.documentElement.scrollWidth, innerWidth]")
-    page.resize(1240, 900)
 
-    assert widths[0] <= widths[1] == 360
+    with on_a_phone(page):
+        assert (overflowing(page, "html"), page.execute_script("return innerWidth")) == ([], 360)
+        page.get(f"{up[0].url}/docs")
+        page.one("nav a")
+        assert overflowing(page, "html") == []
+
+
+def test_neither_large_text_nor_large_sums_hide_a_figure(up, page):
+    page.wait_for_text("#totals tr", "EUR")
+    page.execute_script("""
+        const totals = document.querySelector("#totals").cloneNode(true);
+        document.querySelector("#totals").after(totals);
+        for (const cell of [...totals.querySelectorAll("td")].slice(2, 5)) cell.textContent = "184,467,".repeat(5);
+    """)
+    assert overflowing(page, "#totals") == []
+
+    with on_a_phone(page):
+        page.execute_script("document.documentElement.style.fontSize = '200%'")
+        page.execute_script("document.querySelector('#tester dt').style.fontSize = '200%'")
+        assert overflowing(page, "#tester .figures > div") == []
 
 
 def test_a_phone_keeps_a_large_balance_on_one_line_and_shows_no_empty_cell(up, page):
@@ -226,6 +284,7 @@ def test_the_leader_can_be_slowed_without_its_name(up):
 def test_a_partition_and_a_lost_disk_are_seen_in_the_timeline(up, page):
     page.one("#cut-leader").click()
     page.wait_for_text("#node-list .quiet", "cannot reach")
+    assert page.one("#verdict").get_attribute("data-tone") != "good"
     page.wait_for_text('#events [data-kind="steps_down"]', "no majority answers")
     assert len(page.texts("#ring .blocked")) == 2
 
@@ -274,6 +333,7 @@ def test_a_failover_is_seen_and_the_page_says_when_the_cluster_has_ended(up, pag
     debit, credit = (one["id"] for one in web.get("/v1/accounts?prefix=load-&limit=2")["items"])
     page.wait(lambda: web.pay("again", debit, credit, 1).status in (200, 201))
     page.wait(lambda: page.number("#doubled") == 1)
+    page.wait_for_text('[data-tone="loss"] #sentence', "0 lost, 1 doubled")
 
     for node in ("n1", "n2", "n3"):
         page.order(node, "kill")
@@ -314,6 +374,80 @@ def test_a_cluster_with_tls_asks_for_a_token_and_has_no_buttons(page, secure_clu
     assert dashboard_routes.DashboardTester(secure_cluster).routes() == []
 
 
+@pytest.fixture(params=["conda-forge", "Debian"])
+def any_firefox(request, downloads, tmp_path_factory):
+    if request.param == "conda-forge":
+        yield request.getfixturevalue("page")
+        return
+    if not shutil.which("firefox-esr") and (reason := debian.obstacle()):
+        pytest.skip(f"installing Debian's Firefox {reason}")
+    debian.install({"firefox-esr": "firefox-esr"})
+    home = tmp_path_factory.mktemp("debian")
+    with Browser(home, program=shutil.which("firefox-esr"), **saving_to(downloads)) as firefox:
+        yield firefox
+        assert firefox.errors == []
+
+
+def test_behind_nginx_with_https_and_a_prefix_the_first_request_works_and_the_dashboard_shows_it(
+    any_firefox, secure_cluster, admin, downloads, tmp_path
+):
+    page, ports, token = any_firefox, free_ports(2), admin.add_access(f"shop-{os.urandom(4).hex()}", Role.PAYER)
+    certify(tmp_path)
+    options = [f"--address={address}" for address in secure_cluster.addresses]
+    options += ["--certificate", secure_cluster.config.certificate, "--path-prefix=/ledger"]
+    options += ["--trusted-proxy=127.0.0.1", "--tls-cert", tmp_path / "crt", "--tls-key", tmp_path / "key"]
+    with in_process(ports[0], *options), proxy("nginx", tmp_path, (ports[0],) * 2) as port:
+        page.get(f"https://127.0.0.1:{port}/ledger")
+        page.one('[href="docs"]').click()
+        environment = {"PATH": os.environ["PATH"], "TOKEN": token, "CURL_CA_BUNDLE": tmp_path / "crt"}
+        commands = page.one("#first-request pre").text
+        replies = subprocess.run(["sh", "-ec", commands], env=environment, capture_output=True, text=True, timeout=60)
+        assert '"balance":"1234"' in replies.stdout.splitlines()[-1], replies
+
+        page.one('main [href="./"]').click()
+        page.one("#sign-in input").send_keys(token, Keys.ENTER)
+        page.leader()
+        assert [row[1] for row in ledger(page, account="example:ann")] == ["example-1"]
+        assert [line.split(",")[1] for line in saved(page, downloads, "Statement*.csv")] == ["id", "example-1"]
+        assert [row[0] for row in ledger(page, balances="example:")] == ["example:ann", "example:bank", "Total"]
+        page.get("about:blank")
+
+
+def test_a_plain_gateway_is_not_green_while_the_old_leader_is_cut_off(page, tmp_path):
+    with LocalCluster(tmp_path, settings=QUICK) as cluster, in_thread(GatewayOptions(cluster.addresses)) as web:
+        page.get(web.url)
+        cluster.cut(old := page.leader())
+        page.leader(other_than=old)
+
+        assert page.one("#verdict").get_attribute("data-tone") != "good"
+        page.get("about:blank")
+
+
+def test_an_error_goes_when_its_outage_ends(page, tmp_path):
+    (port,) = free_ports(1)
+    with LocalCluster(tmp_path, settings=QUICK) as cluster:
+        options = [*(f"--address={address}" for address in cluster.addresses), "--deadline=2"]
+        with in_process(port, *options):
+            page.get(f"http://127.0.0.1:{port}/#balances")
+            page.wait_for_text("#ledger-body p", "There are no accounts yet")
+            with Client(cluster.addresses, deadline_s=60) as client:
+                client.create_account(Account("ann", "EUR")).raise_for_refusal()
+            cluster.kill("n1")
+            cluster.kill("n2")
+            ledger(page, account="ann")
+            assert page.texts("#ledger-body p") == ["The cluster cannot answer at the moment."]
+
+            cluster.start_node("n1")
+            page.wait_for_text("#ledger-body p", "No money has moved yet")
+
+        page.wait_for_text("#sentence", "The gateway does not answer")
+        page.one("#ledger .download").click()
+        page.wait_for_text("#ledger .action .bad", "The gateway does not answer")
+        with in_process(port, *options):
+            page.wait(lambda: not any(page.texts("#ledger .action .bad")))
+            page.get("about:blank")
+
+
 def test_a_ledger_that_does_not_balance_is_not_called_healthy(page, tmp_path):
     def look(config):
         with in_thread(GatewayOptions(config.client_addresses)) as web:
@@ -336,6 +470,7 @@ def test_a_plain_gateway_has_no_buttons_and_says_that_its_cluster_does_not_answe
         page.get(f"{web.url}/docs")
         page.wait_for_text("h3", "GET /v1/activity")
         page.wait_for_text("#KnownCode", "exceeds_credits")
+        assert {"pattern ^[!-~]{1,64}$", "at most 1000", 'default "utc"'} <= set(page.texts("small"))
         assert not re.search(r"undefined|\[object", page.texts("main")[0])
 
 
@@ -347,11 +482,6 @@ def business(cluster, web):
     with Client(cluster.addresses, deadline_s=60) as client:
         fill(client)
     return web
-
-
-def saved(page, folder, pattern):
-    page.one("#ledger .download").click()
-    return page.wait(lambda: "".join(file.read_text() for file in folder.glob(pattern))).splitlines()
 
 
 def test_the_tree_of_balances_stays_at_one_instant(business, page, downloads):
@@ -381,14 +511,105 @@ def test_the_tree_of_balances_stays_at_one_instant(business, page, downloads):
 def test_a_statement_has_a_range_and_a_download(business, page, downloads):
     page.get(business.url)
     ledger(page, account="customers:de:ann")
-    for name, value in {"from": "2025-11-01", "to": "2025-11-30", "by": "value"}.items():
-        page.execute_script("arguments[0].value = arguments[1]", page.one(f'.filters [name="{name}"]'), value)
+    fill_in(page, **{"from": "2025-11-01", "to": "2025-11-30", "by": "value"})
+    before_it_is_shown = saved(page, downloads, "Statement*2025-11-01_2025-11-30.csv")
     page.one(".filters .primary").click()
 
     assert [(row[1], *row[-3:]) for row in rows_of(page)] == [("fee-11", "2025-11-30", "-4.90", "1,245.10")]
     assert page.texts("#ledger dd")[-3:] == ["1,250.00 EUR", "-4.90 EUR", "1,245.10 EUR"]
     assert page.texts("#ledger .badge") == ["Final"]
-    assert [line.split(",")[1] for line in saved(page, downloads, "Statement*.csv")] == ["id", "fee-11"]
+    assert [line.split(",")[1] for line in before_it_is_shown] == ["id", "fee-11"]
+    assert saved(page, downloads, "Statement*.csv") == before_it_is_shown
+
+
+def test_a_range_that_ends_before_it_begins_is_refused_in_the_words_of_the_page(business, page):
+    page.get(business.url)
+    ledger(page, account="customers:de:ann", **{"from": "2025-11-30", "to": "2025-11-01"})
+    page.one("#ledger .download").click()
+
+    page.wait_for_text("#ledger .action .bad", "From is after Through")
+    page.wait_for_text("#ledger-body > .bad", "From is after Through")
+
+
+def test_balances_are_shown_at_a_time_of_day_and_saved_as_the_fields_say(business, page, downloads):
+    page.get(business.url)
+    ledger(page, balances="")
+    fill_in(page, balances="customers:de:ann", at="2025-10-31")
+    assert saved(page, downloads, "Groups*.csv")[1].startswith("customers:de:ann,EUR,1,1250.00,")
+
+    # The accounts were opened at 08:53:20 on this day, which is closed.
+    for time, rows in (("08:53", 0), ("08:54", 2)):
+        fill_in(page, at=f"2025-10-09 {time}")
+        page.one(".filters .primary").click()
+        assert len(rows_of(page)) == rows
+    page.wait_for_text("#ledger-body > p", "All figures are of 2025-10-09 08:54")
+
+
+def test_an_account_shows_only_the_limits_that_it_has(business, cluster, page):
+    limited, no_surplus = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
+    frozen = "nothing while it is frozen"
+    cases = {
+        Account("z:free", "EUR"): {"Available": "no limit"},
+        Account("z:loan", "EUR", flags=no_surplus): {"Available": "no limit", "May be paid in": "0.00 EUR"},
+        Account("z:frozen", "EUR"): {"Available": frozen},
+        Account("z:frozen-card", "EUR", flags=limited): {"Available": frozen, "Overdraft limit": "0.00 EUR"},
+    }
+    with Client(cluster.addresses, deadline_s=60) as client:
+        client.create_accounts(list(cases)).raise_for_refusal()
+        assert all(client.operate(OperatorAction.FREEZE, id_) for id_ in ("z:frozen", "z:frozen-card"))
+    page.get(business.url)
+
+    for account, limits in cases.items():
+        ledger(page, account=account.id)
+        assert dict(list(figures_of(page).items())[2:-1]) == limits
+
+
+def test_an_account_lists_its_expired_holds_and_what_is_held_in_its_favour(business, page):
+    page.get(business.url)
+    page.wait(lambda: business.get("/v1/transfers/auth-18")["pending_status"] == "expired")
+
+    holds = {row[1]: row[2] for row in ledger(page, account="settlement:cards") if row[2].startswith("hold")}
+
+    assert holds == {"auth-18": "hold, 9.00 captured, expired", "auth-17": "hold, 30.00 captured, open"}
+    assert figures_of(page)["Held in its favour"] == "90.00 EUR"
+
+
+def test_the_search_keeps_the_blanks_of_a_reference_and_forgives_stray_ones(business, page):
+    assert business.pay("blanks", "assets:bank", "income:fees", 1, reference="Rent  May ").status == 201
+
+    for typed, found in (("Rent  May ", "blanks"), (" Minibar ", "refund-17"), (" fee-11 ", "fee-11")):
+        page.get(business.url)
+        page.one("#search input").send_keys(typed, Keys.ENTER)
+        assert [row[1] for row in rows_of(page)] == [found]
+    ledger(page, payment="blanks")
+    assert page.execute_script("return document.querySelector('#ledger .text bdi').innerText") == "Rent  May "
+
+
+def test_going_back_keeps_the_rows_that_were_loaded(business, page):
+    business.make("/v1/accounts/z:busy", currency="EUR")
+    payment = {"debit_account": "assets:bank", "credit_account": "z:busy", "amount": "1"}
+    batch = {"transfers": [payment | {"id": f"busy-{number}"} for number in range(60)]}
+    assert business("POST", "/v1/batches", batch)["refused"] == 0
+    page.get(business.url)
+    ledger(page, account="z:busy")
+    page.one("#ledger .row button").click()
+    page.one('[href="#payment=busy-0"]').click()
+    page.one(".story")
+
+    page.back()
+
+    page.wait_for_text("#ledger-title", "Statement of z:busy")
+    assert (len(rows_of(page)), page.switch_to.active_element.text) == (60, "busy-0")
+
+
+def test_on_a_phone_all_currencies_of_a_group_stand_at_the_right(business, page):
+    page.get(business.url)
+    ledger(page, balances="")
+
+    with on_a_phone(page):
+        cells = page.find_elements(By.CSS_SELECTOR, ".tree td:last-child")
+        assert len({round(cell.rect["x"] + cell.rect["width"]) for cell in cells}) == 1
+        assert page.texts(".tree .continued")
 
 
 def test_a_closed_month_opens_with_its_final_figures(business, page):

@@ -16,6 +16,12 @@ KEYS = ('"a"', r'"\u0061"', '"b"', r'"\""', r'"\u0022"', '""')
 VALUES = ("1", "1e999", r'"\u0022\u0022"', r'"\":"', r'"\\"', '{"a":1,"a" :2}', '[{"a":1},{"a":"é"}]')
 
 
+@pytest.mark.parametrize("id_", ["order 1", "my order"])
+def test_a_new_id_with_a_space_is_refused_for_the_space(id_):
+    with pytest.raises(ProblemError, match=f"found '{id_}', expected .* without spaces"):
+        request_parser.check_path_id(id_, "PUT")
+
+
 def test_a_key_that_stands_twice_is_found_however_it_is_written():
     def has_twice(text):
         repeats = []

@@ -2,7 +2,7 @@
 
 import { count, element, money, table } from "./elements.js";
 import { LONG_TIMEOUT_S, ask } from "./gateway.js";
-import { action, amount, byField, field, filters, isInternal, link, quiet, readCalendar, saving, withQuery } from "./records.js";
+import { action, amount, byField, field, filters, isDay, isInternal, link, quiet, readCalendar, saving, withQuery } from "./records.js";
 
 const COLUMNS = { Group: "id", Accounts: "number", Debits: "number", Credits: "number", Held: "number", Balance: "number" };
 const DEPTH_MAX = 64;
@@ -52,10 +52,11 @@ async function branch(when, prefix, level, cursor) {
 }
 
 export async function* balances(prefix, { at, by }) {
-  const { month, dating, note } = await readCalendar();
+  const { month, dating, note, zone } = await readCalendar();
+  const atField = field(`At a day's end, or a time (${zone})`, "at", at, { placeholder: "YYYY-MM-DD hh:mm" });
   const form = filters(
     { balances: "" },
-    [field("Accounts that begin with", "balances", prefix, { placeholder: "all" }), field("At the end of", "at", at, { type: "date" }), byField(by)],
+    [field("Accounts that begin with", "balances", prefix, { placeholder: "all" }), atField, byField(by)],
     link("balances", prefix, { by }, "Now"),
     link("balances", prefix, { at: month(1).to, by }, "End of last month"),
   );
@@ -65,14 +66,19 @@ export async function* balances(prefix, { at, by }) {
     throw failure;
   });
   yield note(total);
-  if (!total.items.length) return yield quiet(`There ${at ? "was" : "is"} no such account.`);
+  if (!total.items.length) return yield quiet(`There ${at ? "were" : "are"} no accounts ${prefix ? "that begin like this" : "yet"}.`);
   const when = { at, ...dating(at, by), position: total.position };
-  const file = (label, depth) => saving(`${label} as CSV`, withQuery("v1/balances.csv", { ...when, prefix, depth }), `${label} ${prefix} ${at ?? "now"}.csv`);
-  form.append(file("Groups", partsOf(prefix)), file("Accounts", DEPTH_MAX));
+  const file = (label, depthOf) => saving(`${label} as CSV`, (typed) => {
+    const asked = { prefix: typed.balances ?? "", at: typed.at, ...dating(typed.at, typed.by) };
+    // While the fields are unchanged, the file has the figures that are shown.
+    const position = asked.prefix === prefix && asked.at === at && asked.by === when.by && when.position;
+    return [withQuery("v1/balances.csv", { ...asked, position, depth: depthOf(asked.prefix) }), `${label} ${asked.prefix} ${asked.at ?? "now"}.csv`];
+  });
+  form.append(file("Groups", partsOf), file("Accounts", () => DEPTH_MAX));
   const [{ whole }, totals] = [table(COLUMNS), rowsOf(0, "Total", shownLines(total, prefix))];
   for (const row of totals) row.classList.add("total");
   whole.className = "tree";
   whole.tBodies[0].append(...(await branch(when, prefix, 0)), ...totals);
   yield whole;
-  yield quiet("A balance is credits less debits. All figures are of one instant.");
+  yield quiet(`A balance is credits less debits. All figures are of ${at ? `${isDay(at) ? "the end of " : ""}${at}` : "one instant"}.`);
 }

@@ -3,9 +3,10 @@
 import { drawCharts, startCharts } from "./charts.js";
 import { byId, clock, count, element, money, show, span, table, withCode, write } from "./elements.js";
 import { Failure, ask, repeat, signIn, signOut } from "./gateway.js";
-import { startLedger } from "./ledger.js";
+import { reopenAfterOutage, startLedger } from "./ledger.js";
 import { drawNodes } from "./nodes.js";
-import { drawTester, startTester } from "./tester.js";
+import { explained } from "./records.js";
+import { drawTester, harmOf, startTester } from "./tester.js";
 import { drawTimeline } from "./timeline.js";
 
 const PAUSE_S = 0.7;
@@ -22,7 +23,7 @@ const windowSeconds = () => Number(byId("window").value);
 
 // The tone, the sentence, and the line below it.
 function verdict() {
-  const { seen, failure } = state;
+  const { seen, failure, testing } = state;
   const isLate = Date.now() - (seen?.at ?? openedAt) > FRESH_S * 1000;
   if (failure || isLate) {
     const age = seen ? `What you see is from ${clock(seen.at / 1000)}.` : "";
@@ -38,12 +39,19 @@ function verdict() {
   const isUnapplied = cluster.leader === null && cluster.nodes.some((node) => node.last_index > node.applied_index);
   const journal = isUnapplied ? "A node has yet to apply its journal, so the counts may be too low until there is a leader. " : "";
   if (!cluster.takes_payments) return ["bad", diagnosis.summary, `It takes no payments. ${journal}${time}`];
+  const harm = harmOf(testing?.load);
+  if (harm?.lost || harm?.doubled) return ["loss", `The load's check has failed: ${count(harm.lost)} lost, ${count(harm.doubled)} doubled.`, time];
   const loss = diagnosis.findings.find((one) => one.condition === "loss_open");
   if (loss) return ["loss", diagnosis.summary, `${loss.effect} ${time}`];
   const critical = diagnosis.findings.find((one) => one.is_critical);
   if (critical) return ["warn", diagnosis.summary, `${critical.effect} ${time}`];
   const isBehind = cluster.nodes.some((node) => node.catch_up);
   const tone = diagnosis.findings.length || diagnosis.pending.length || isBehind ? "warn" : "good";
+  // The doctor needs some seconds to be sure of a partition. These two signs come at once.
+  const term = cluster.nodes.find((node) => node.name === cluster.leader)?.term;
+  const stray = cluster.nodes.find((node) => node.term < term);
+  if (tone === "good" && testing?.cuts.length) return ["warn", `The network is cut: ${testing.cuts[0].join(" cannot reach ")}.`, time];
+  if (tone === "good" && stray) return ["warn", `${stray.name} has not heard from the leader ${cluster.leader}.`, `It takes payments. ${time}`];
   return [tone, diagnosis.summary, `It takes payments. ${time}`];
 }
 
@@ -112,12 +120,18 @@ function draw() {
 }
 
 async function askCluster() {
+  const isOut = () => Boolean(state.failure) || state.seen?.cluster.leader === null;
+  const wasOut = isOut();
   try {
     const paths = ["v1/cluster", "v1/findings", `v1/activity?seconds=${windowSeconds()}`];
     const [cluster, diagnosis, activity] = await Promise.all(paths.map((path) => ask(path)));
     Object.assign(state, { seen: { cluster, diagnosis, activity, at: Date.now() }, failure: null });
   } catch (failure) {
     state.failure = failure;
+  }
+  if (wasOut && !isOut()) {
+    reopenAfterOutage();
+    for (const note of document.querySelectorAll(".outage")) write(note, "");
   }
   draw();
 }
@@ -142,7 +156,7 @@ async function askTotals() {
     write(byId("totals-time"), `as of ${clock()}`);
   } catch (failure) {
     if (!(failure instanceof Failure)) throw failure;
-    const why = failure.status === 403 ? "Your token may not see the totals." : `The totals are unknown. ${failure.message}`;
+    const why = failure.status === 403 ? "Your token may not see the totals." : `The totals are unknown. ${explained(failure)}`;
     show(byId("totals"), element("p", { class: "quiet" }, why));
     write(byId("totals-time"), "");
     return failure.status !== 403;

@@ -29,6 +29,39 @@ function typeOf(schema) {
   return [schema.multipleOf === 1 ? "integer" : schema.type];
 }
 
+const RULES = {
+  pattern: "pattern", minimum: "at least", maximum: "at most", minLength: "shortest", maxLength: "longest",
+  minItems: "fewest items", maxItems: "most items", maxProperties: "most pairs", default: "default",
+};
+
+// What a value must satisfy besides its type, and its default.
+function rulesOf(schema) {
+  const all = Object.assign({}, ...(schema.anyOf ?? []), schema);
+  const rules = Object.entries(RULES).filter(([key]) => key in all);
+  return rules.map(([key, word]) => element("small", {}, `${word} `, element("code", {}, key === "pattern" ? all[key] : JSON.stringify(all[key]))));
+}
+
+// Commands for a shell, with this gateway's own address.
+function firstRequest() {
+  const hasTokens = api.security.length > 0;
+  const token = hasTokens ? ' -H "Authorization: Bearer $TOKEN"' : "";
+  const put = (path, body) => `curl -X PUT "$API/v1/${path}"${token} \\\n  -H 'Content-Type: application/json' -d '${JSON.stringify(body)}'`;
+  const commands = [
+    `API='${new URL(".", location).href.slice(0, -1)}'`,
+    put("accounts/example:bank", { currency: "XTS" }),
+    put("accounts/example:ann", { currency: "XTS", overdraft_limit: "0" }),
+    put("transfers/example-1", { debit_account: "example:bank", credit_account: "example:ann", amount: "1234" }),
+    `curl "$API/v1/accounts/example:ann"${token}`,
+  ];
+  return element(
+    "section", { id: "first-request" },
+    element("h2", {}, "A first request"),
+    ...paragraphs(hasTokens ? "Set `TOKEN` to a payer's token. An administrator makes one with `raftpay access add NAME --role payer`." : "This cluster needs no token."),
+    ...paragraphs("These commands open two accounts in the test currency XTS, pay one from the other, and read its balance. What they make stays in the ledger."),
+    element("pre", {}, element("code", {}, commands.join("\n"))),
+  );
+}
+
 function table(caption, rows) {
   if (!rows.length) return "";
   const cells = (row) => row.map((cell) => element("td", {}, ...cell));
@@ -37,7 +70,7 @@ function table(caption, rows) {
 
 function row(name, schema, isRequired, description) {
   const text = description ?? schema.description ?? schema.anyOf?.[0].description;
-  return [[element("code", {}, name), isRequired ? " *" : ""], typeOf(schema), marked(text)];
+  return [[element("code", {}, name), isRequired ? " *" : ""], [...typeOf(schema), ...rulesOf(schema)], marked(text)];
 }
 
 function fields(caption, schema) {
@@ -62,7 +95,8 @@ function operation(title, described) {
   );
 }
 
-main.append(...paragraphs(api.info.description), element("p", {}, "* marks what is required."));
+main.append(...paragraphs(api.info.description), element("p", {}, "* marks what is required."), firstRequest());
+nav.append(element("a", { href: "#first-request" }, "A first request"));
 const operations = Object.entries(api.paths).flatMap(([path, methods]) =>
   Object.entries(methods).map(([method, described]) => ({ title: `${method.toUpperCase()} ${path}`, described })));
 for (const [tag, group] of Map.groupBy(operations, ({ described }) => described.tags[0])) {

@@ -14,7 +14,15 @@ export class Failure extends Error {
   constructor(status, message) {
     super(message);
     this.status = status;
+    this.isOutage = [0, 503, 504].includes(status);
   }
+}
+
+// Says why something failed, or with no failure that nothing did. dashboard.js empties the note when an outage ends.
+export function report(note, failure, text = failure?.message ?? "") {
+  write(note, text);
+  note.title = failure?.message ?? "";
+  note.classList.toggle("outage", Boolean(failure?.isOutage));
 }
 
 async function send(path, { body, isFile, timeout_s = TIMEOUT_S, token = sessionStorage.getItem(TOKEN) } = {}) {

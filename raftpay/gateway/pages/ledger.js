@@ -2,12 +2,18 @@
 
 import { balances } from "./balances.js";
 import { byId, clock, element, money, write } from "./elements.js";
+import { report } from "./gateway.js";
 import { TRANSFERS, declined, holds, payment } from "./payments.js";
 import { amount, explained, fitsPath, isInternal, link, listing, pathOf, quiet, remarks, tryAsk, visit } from "./records.js";
 import { statement } from "./statement.js";
 
 const ID = /^[!-~]{1,64}$/;
 const REFERENCE_LENGTH_MAX = 140;
+const KEPT_VIEWS_MAX = 10;
+const NOTHING_FOUND = [
+  "Nothing found. Ids, references and key=value must match exactly.",
+  "A declined payment is found only by its id, and only if the refusal has used that id up. For a refused capture, search for its hold.",
+];
 
 const ACCOUNTS = {
   columns: { Account: "id", Status: "", Reference: "text", Held: "number", Balance: "number" },
@@ -25,11 +31,17 @@ async function refusal(id) {
 }
 
 // By their titles, the searches that this text can mean.
-function searches(text) {
+function searches(typed) {
+  const text = typed.trim();
   const isId = ID.test(text);
+  // Blanks at the ends may belong to a reference, or may have been copied by mistake.
+  const exactOrTrimmed = async (find) => {
+    if (typed === text || [...typed].length > REFERENCE_LENGTH_MAX) return find(text);
+    return (await find(typed)) ?? find(text);
+  };
   const by = (field) => ({
-    [`Accounts with this ${field}`]: () => listing(ACCOUNTS, "v1/accounts", { [field]: text }),
-    [`Transfers with this ${field}`]: () => listing(TRANSFERS, "v1/transfers", { [field]: text, newest_first: true }),
+    [`Accounts with this ${field}`]: () => exactOrTrimmed((value) => listing(ACCOUNTS, "v1/accounts", { [field]: value })),
+    [`Transfers with this ${field}`]: () => exactOrTrimmed((value) => listing(TRANSFERS, "v1/transfers", { [field]: value, newest_first: true })),
   });
   return {
     ...(isId && {
@@ -37,7 +49,7 @@ function searches(text) {
       "Transfer with this id": () => listing(TRANSFERS, "v1/transfers", { id: text }),
     }),
     ...(isId && fitsPath(text) && { "Transaction with this id": () => transaction(text), "Declined payment with this id": () => refusal(text) }),
-    ...([...text].length <= REFERENCE_LENGTH_MAX && by("reference")),
+    ...(text && [...text].length <= REFERENCE_LENGTH_MAX && by("reference")),
     ...(text.indexOf("=") > 0 && by("metadata")),
   };
 }
@@ -56,7 +68,7 @@ async function* search(text) {
       failed.set(title, explained(failure));
     }
   }
-  if (isEmpty && !failed.size) yield quiet("Nothing found. Ids, references and key=value must match exactly.");
+  if (isEmpty && !failed.size) yield* NOTHING_FOUND.map((line) => quiet(line));
   for (const [title, why] of failed) yield quiet(`${title}: not searched. ${why}`);
 }
 
@@ -75,29 +87,47 @@ const VIEWS = {
   accounts: ["", "Accounts", allAccounts],
 };
 
-async function open({ takesFocus }) {
+// By their entry in the browser's history: the latest views, as the reader left them, each with its time.
+const keptViews = new Map();
+
+// leftAddress: of the view that the reader comes from. Without it, the view is read afresh.
+async function open({ takesFocus, leftAddress }) {
   const asked = Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
   const key = Object.keys(VIEWS).find((one) => one in asked && VIEWS[one][asked[one] ? 0 : 1]);
   const [value, [titleWith, title, view]] = [asked[key] ?? "", VIEWS[key ?? "accounts"]];
-  const parts = view(value, asked);
   document.body.classList.toggle("ledger-only", Boolean(key));
   for (const tab of byId("tabs").children) tab.ariaCurrent = tab.hash.slice(1) === (key ?? "") ? "page" : null;
   byId("ledger-title").replaceChildren(value ? titleWith : title, element("bdi", {}, value));
-  write(byId("ledger-time"), "asking…");
+  const kept = leftAddress && keptViews.get(history.state);
+  write(byId("ledger-time"), kept ? kept.time : "asking…");
   // A body of its own, so that a late answer to an earlier question goes nowhere.
-  const body = element("div", { id: "ledger-body" });
+  const body = kept ? kept.body : element("div", { id: "ledger-body" });
   byId("ledger-body").replaceWith(body);
   if (takesFocus && key) byId("ledger-title").focus();
+  if (kept) {
+    body.querySelector("form")?.reset();
+    return [...body.querySelectorAll("a")].find((one) => one.href === leftAddress)?.focus();
+  }
+  history.replaceState(Math.random(), "");
   try {
-    for await (const part of parts) {
+    for await (const part of view(value, asked)) {
       if (!body.isConnected) return;
       body.append(part);
     }
   } catch (failure) {
-    body.append(element("p", { class: failure.status === 403 ? "quiet" : "bad" }, explained(failure)));
+    report(body.appendChild(element("p", { class: failure.status === 403 ? "quiet" : "bad" })), failure, explained(failure));
   }
   if (!body.isConnected) return;
-  write(byId("ledger-time"), `as of ${clock()}`);
+  const time = `as of ${clock()}`;
+  write(byId("ledger-time"), time);
+  if (!isCutShort()) keptViews.set(history.state, { body, time });
+  if (keptViews.size > KEPT_VIEWS_MAX) keptViews.delete(keptViews.keys().next().value);
+}
+
+const isCutShort = () => Boolean(document.querySelector("#ledger-body > .outage"));
+
+export function reopenAfterOutage() {
+  if (isCutShort()) open({ takesFocus: false });
 }
 
 export function startLedger() {
@@ -105,10 +135,10 @@ export function startLedger() {
   form.hidden = byId("tabs").hidden = false;
   form.onsubmit = (event) => {
     event.preventDefault();
-    const text = form.querySelector("input").value.trim();
-    visit(text ? { search: text } : { accounts: "" });
+    const text = form.querySelector("input").value;
+    visit(text.trim() ? { search: text } : { accounts: "" });
   };
-  window.onhashchange = () => open({ takesFocus: true });
+  window.onhashchange = (event) => open({ takesFocus: true, leftAddress: event.oldURL });
   byId("refresh").onclick = () => open({ takesFocus: false });
   open({ takesFocus: Boolean(location.hash) });
 }

@@ -1,14 +1,16 @@
 // What all views of the ledger are made of: links, tables that grow page by page, filters and downloads.
 
-import { element, money, table, write } from "./elements.js";
-import { Failure, ask, download } from "./gateway.js";
+import { element, money, table } from "./elements.js";
+import { Failure, ask, download, report } from "./gateway.js";
 
 const PAGE = 50;
 // A page can be empty before the end. After so many the reader decides whether to go on.
 const EMPTY_PAGES_MAX = 20;
 
 const given = (query) => Object.fromEntries(Object.entries(query).filter(([, value]) => value));
-export const withQuery = (path, query) => `${path}?${new URLSearchParams(given(query))}`;
+// In a time, the gateway would not know whether + is a blank or begins an offset.
+export const withQuery = (path, query) => `${path}?${String(new URLSearchParams(given(query))).replaceAll("+", "%20")}`;
+export const isDay = (text) => /^\d{4}-\d\d-\d\d$/.test(text);
 export const link = (kind, id, more = {}, text = id) => element("a", { href: `#${new URLSearchParams({ [kind]: id, ...given(more) })}` }, text);
 export const quiet = (...text) => element("p", { class: "quiet" }, ...text);
 export const badge = (text, tone = "") => element("span", { class: `badge ${tone}` }, text);
@@ -33,6 +35,7 @@ export function remarks({ reference, metadata }) {
 
 export function explained(failure) {
   if (!(failure instanceof Failure)) throw failure;
+  if (failure.status && failure.isOutage) return "The cluster cannot answer at the moment.";
   return failure.status === 403 ? `Your token may not see this: ${failure.message}` : failure.message;
 }
 
@@ -47,16 +50,26 @@ export function action(label, act, attributes = {}) {
     button.ariaBusy = "true";
     try {
       await act(button);
-      write(note, "");
+      report(note, null);
     } catch (failure) {
-      write(note, explained(failure));
+      report(note, failure, explained(failure));
     }
     button.ariaBusy = "false";
   };
   return element("span", { class: "action" }, button, note);
 }
 
-export const saving = (label, path, name) => action(label, () => download(path, name.replace(/[^\w.-]+/g, "_")), { class: "download" });
+const typedIn = (form) => given(Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, value.trim()])));
+
+// A button in a form of filters. fileOf: gives the path and the name for what the fields say at the time of the click.
+export function saving(label, fileOf) {
+  async function save({ form }) {
+    if (!form.reportValidity()) return;
+    const [path, name] = fileOf(typedIn(form));
+    await download(path, name.replace(/[^\w.-]+/g, "_"));
+  }
+  return action(label, save, { class: "download" });
+}
 
 export async function nextPage(path, query, cursor) {
   let page = { next: cursor };
@@ -90,7 +103,7 @@ export const field = (label, name, value, attributes) =>
 
 export function byField(by) {
   const labels = { "": "Value date if closed", booking: "Booking", value: "Value date" };
-  const choice = element("select", { name: "by" }, ...Object.entries(labels).map(([value, label]) => new Option(label, value, false, by === value)));
+  const choice = element("select", { name: "by" }, ...Object.entries(labels).map(([value, label]) => new Option(label, value, by === value, by === value)));
   return element("label", {}, "Dated by", choice);
 }
 
@@ -99,7 +112,7 @@ export function filters(kept, fields, ...beside) {
   const form = element("form", { class: "filters" }, ...fields, element("button", { class: "primary" }, "Show"), ...beside);
   form.onsubmit = (event) => {
     event.preventDefault();
-    visit({ ...kept, ...given(Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, value.trim()]))) });
+    visit({ ...kept, ...typedIn(form) });
   };
   return form;
 }
@@ -117,12 +130,14 @@ export async function readCalendar() {
   const day = (months, date) => new Date(Date.UTC(year, month - 1 + months, date)).toISOString().slice(0, 10);
   const offset = `${offset_minutes < 0 ? "-" : "+"}${new Date(Math.abs(offset_minutes) * 60_000).toISOString().slice(11, 16)}`;
   const lock = closed_through ? `The ledger is closed through ${closed_through}.` : "No period is closed.";
-  const summary = `${lock} Days end at midnight UTC${offset_minutes ? offset : ""}.`;
+  const zone = `UTC${offset_minutes ? offset : ""}`;
+  const summary = `${lock} Days end at midnight ${zone}.`;
   return {
+    zone,
     // The first and the last day of the month so many before this one.
     month: (before) => ({ from: day(-before, 1), to: day(1 - before, 0) }),
     // Unless the reader has chosen, a view that ends on a closed day goes by value date, which gives the final figures.
-    dating: (last, by) => ({ by: by || (last && closed_through && last <= closed_through ? "value" : "booking"), zone: "ledger" }),
+    dating: (last, by) => ({ by: by || (isDay(last) && closed_through && last <= closed_through ? "value" : "booking"), zone: "ledger" }),
     // Says whether the first page of a statement or of sums is final.
     note({ is_final, notice }) {
       if (is_final) return quiet(badge("Final", "good"), ` By value date. ${summary}`);

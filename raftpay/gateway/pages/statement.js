@@ -1,9 +1,9 @@
-// One account: how it stands, and its statement for a range of days.
+// One account: how it stands, and its statement and holds for a range of days.
 
 import { element, money } from "./elements.js";
-import { ask } from "./gateway.js";
-import { marks } from "./payments.js";
-import { amount, byField, field, figures, filters, link, listing, nextPage, pathOf, quiet, readCalendar, remarks, saving, time, withQuery } from "./records.js";
+import { Failure, ask } from "./gateway.js";
+import { TRANSFERS, marks } from "./payments.js";
+import { amount, byField, field, figures, filters, isDay, link, listing, nextPage, pathOf, quiet, readCalendar, remarks, saving, time, withQuery } from "./records.js";
 
 const LINES = {
   columns: { "Booked (UTC)": "time", Id: "id", Counterparty: "id", Reference: "text", "Value date": "time", Amount: "number", Balance: "number" },
@@ -13,29 +13,47 @@ const LINES = {
   ],
 };
 
+const HOLDS = { ...TRANSFERS, complete: (items) => TRANSFERS.complete(items.filter((one) => one.flags.includes("pending"))) };
+
+// The address may have an instant, which a field for dates would not show.
+const dayField = (label, name, value) => field(label, name, value, { type: !value || isDay(value) ? "date" : "text" });
+
+function limitsOf(account) {
+  const isOpen = account.status === "open";
+  const room = isOpen ? account.available && amount(account.available, account) : `nothing while it is ${account.status}`;
+  if (account.flags.includes("debits_must_not_exceed_credits")) return { Available: room, "Overdraft limit": amount(account.overdraft_limit, account) };
+  const limits = { Available: isOpen ? "no limit" : room };
+  return account.flags.includes("credits_must_not_exceed_debits") ? { ...limits, "May be paid in": room } : limits;
+}
+
 export async function* statement(id, { from, to, by }) {
   const path = pathOf("accounts", id);
   const account = await ask(path);
   const { month, dating, note } = await readCalendar();
-  const period = { from, to, ...dating(to, by) };
+  function periodOf({ from, to, by }) {
+    if (isDay(from) && isDay(to) && from > to) throw new Failure(400, "From is after Through: choose an earlier From, or a later Through.");
+    return { from, to, ...dating(to, by) };
+  }
   yield figures({
     "Balance now": amount(account.balance, account),
     Held: link("holds", id, {}, amount(account.debits_pending, account)),
-    Available: account.available === null ? "no limit" : amount(account.available, account),
-    ...(account.overdraft_limit !== null && { "Overdraft limit": amount(account.overdraft_limit, account) }),
+    ...(account.credits_pending !== "0" && { "Held in its favour": link("holds", id, {}, amount(account.credits_pending, account)) }),
+    ...limitsOf(account),
     Status: account.status,
   });
   yield element("p", { class: "text" }, ...remarks(account));
-  const name = ["Statement", id, from, to].filter(Boolean).join(" ");
+  const file = (label, route, suffix) =>
+    saving(label, (typed) => [withQuery(`${path}/${route}`, periodOf(typed)), `${["Statement", id, typed.from, typed.to].filter(Boolean).join(" ")}.${suffix}`]);
   yield filters(
     { account: id },
-    [field("From", "from", from, { type: "date" }), field("Through", "to", to, { type: "date" }), byField(by)],
+    [dayField("From", "from", from), dayField("Through", "to", to), byField(by)],
     link("account", id, { ...month(0), by }, "This month"),
     link("account", id, { ...month(1), by }, "Last month"),
     link("account", id, {}, "Latest"),
-    saving("Download CSV", withQuery(`${path}/statement.csv`, period), `${name}.csv`),
-    saving("camt.053", withQuery(`${path}/camt053`, period), `${name}.xml`),
+    file("Download CSV", "statement.csv", "csv"),
+    file("camt.053", "camt053", "xml"),
   );
+  const period = periodOf({ from, to, by });
   // A period reads from its opening balance on. Without one, the latest lines matter most.
   const query = { ...period, newest_first: !from && period.by !== "value" };
   const page = await nextPage(`${path}/statement`, query);
@@ -45,4 +63,7 @@ export async function* statement(id, { from, to, by }) {
     yield figures({ "Opening balance": amount(page.opening_balance, page), Change: amount(change, page), "Closing balance": amount(page.closing_balance, page) });
   }
   yield (await listing(LINES, `${path}/statement`, query, page)) ?? quiet(from || to ? "No money moved in this period." : "No money has moved yet.");
+  // A hold moves no money, so the statement has no line for it.
+  const holds = await listing(HOLDS, `${path}/transfers`, { from, to, zone: period.zone, newest_first: true });
+  if (holds?.querySelector("td, .action:not([hidden])")) yield element("div", {}, element("h3", {}, "Holds, the latest first"), holds);
 }

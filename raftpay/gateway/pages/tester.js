@@ -1,7 +1,7 @@
 // The buttons and counts of a cluster of `raftpay up`. `testing` is the answer of GET /v1/tester.
 
 import { byId, count, element, span, write } from "./elements.js";
-import { ask } from "./gateway.js";
+import { ask, report } from "./gateway.js";
 
 // The supervisor watches a starting node for a while, and takes one order after another.
 const ORDER_TIMEOUT_S = 70;
@@ -18,8 +18,8 @@ function onClick(button, orderOf) {
     if (event.detail > 1 || button.ariaDisabled === "true" || button.ariaBusy === "true") return;
     const [path, body] = orderOf();
     button.ariaBusy = "true";
-    write(byId("order-note"), "");
-    await ask(path, { body, timeout_s: ORDER_TIMEOUT_S }).catch((failure) => write(byId("order-note"), failure.message));
+    report(byId("order-note"), null);
+    await ask(path, { body, timeout_s: ORDER_TIMEOUT_S }).catch((failure) => report(byId("order-note"), failure));
     await refresh();
     button.ariaBusy = "false";
   };
@@ -74,6 +74,9 @@ function noteOf(load) {
   return `Every acknowledged payment of this load is looked up in the ledger, and the balances must add up.${refused}`;
 }
 
+// A payment that was altered is lost as it was made.
+export const harmOf = (load) => load?.count && { lost: load.count.lost + load.count.altered, doubled: load.count.doubled };
+
 export function drawTester(testing) {
   if (!testing) return;
   const { load } = testing;
@@ -84,8 +87,7 @@ export function drawTester(testing) {
   write(byId("acknowledged"), count(load?.acknowledged));
   write(byId("checked"), count(load?.count?.judged));
   write(byId("wait"), load?.acknowledged ? span(load.wait_max_s) : "–");
-  // A payment that was altered is lost as it was made.
-  const found = load?.count && { lost: load.count.lost + load.count.altered, doubled: load.count.doubled };
+  const found = harmOf(load);
   for (const name of ["lost", "doubled"]) {
     write(byId(name), count(found?.[name]));
     byId(name).className = found?.[name] ? "bad" : found && !load.unchecked ? "good" : "";
