@@ -306,7 +306,9 @@ class Supervisor:
         """Apply the request's action to one node, and return a sentence that says what was done."""
         cluster = self._cluster
         leader_note = ", the leader," if name == leader else ""
-        match request.action:
+        # A paused node looks like one that is down, for which the general advice is to start it.
+        action = "resume" if request.action == "start" and name in self._paused_nodes() else request.action
+        match action:
             case "kill":
                 cluster.kill(name)
                 message = f"{name}{leader_note} was killed (SIGKILL); start it again with `raftpay local start {name}`"

@@ -159,9 +159,9 @@ def _add_node_command(action: Action, help_line: str) -> None:
         return _send_request(settings, data, ControlRequest(action, nodes[0], more_nodes=nodes[1:]))
 
 
-_add_node_command("kill", "Kill NODE at once with SIGKILL, as if its machine had lost power.")
+_add_node_command("kill", "Kill NODE at once with SIGKILL. Unlike a power cut, this loses no unsynced writes.")
 _add_node_command("stop", "Stop NODE cleanly with SIGTERM: it hands over leadership first.")
-_add_node_command("start", "Start NODE again after it was killed, stopped or died; it catches up by itself.")
+_add_node_command("start", "Start NODE again after it was killed, stopped or paused; it catches up by itself.")
 _add_node_command("pause", "Pause NODE with SIGSTOP, like a machine that hangs.")
 _add_node_command("resume", "Resume NODE with SIGCONT. The word leader means the leader that was paused.")
 _add_node_command("cure", "End what `raftpay local slow` did to NODE.")

@@ -354,6 +354,8 @@ def test_the_cluster_file_of_this_folder_is_found_and_advice_names_only_the_comm
         raftpay("local", "kill", other)
         without_majority = printed("status")
         resumed = printed("local", "resume", "leader")
+        raftpay("local", "pause", leader)
+        started = printed("local", "start", leader)
         down = raftpay("down")
 
     stopped = printed("status")
@@ -362,7 +364,7 @@ def test_the_cluster_file_of_this_folder_is_found_and_advice_names_only_the_comm
     assert f"`raftpay local resume {leader} --config cluster.toml`" in without_majority
     assert f"`raftpay local start {other} --config cluster.toml`" in without_majority
     assert "systemctl" not in without_majority
-    assert resumed == f"{leader} continues (SIGCONT)"
+    assert resumed == started == f"{leader} continues (SIGCONT)"
     assert down.returncode == ExitCode.OK
     assert re.findall("`(.*?)`", stopped) == ["raftpay up --config cluster.toml"]
     assert len(json.loads(raftpay("status", "--json").stdout)["findings"]) == 1 + len(up.pids())
