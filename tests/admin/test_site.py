@@ -83,6 +83,11 @@ def test_a_host_gets_only_the_secrets_of_its_own_processes(tmp_path):
     assert secrets_of("edge") == {"tls.key"}
 
 
+def test_init_says_if_the_cluster_has_no_backup(tmp_path):
+    assert "has no backup" in init(tmp_path / "a", *LOOPBACK).output
+    assert "has no backup" not in init(tmp_path / "b", *LOOPBACK, f"--backup={tmp_path.as_uri()}/backup").output
+
+
 def test_processes_on_one_host_get_different_ports(tmp_path):
     nodes = [f"--node=n{number}=127.0.0.1" for number in (1, 2, 3)]
 

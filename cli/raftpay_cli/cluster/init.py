@@ -192,6 +192,8 @@ def _make_new_site(settings: CliSettings, options: InitOptions) -> int:
         urls = [gateway.url for gateway in gateways]
         _say_host_steps(directory, config, primary, hosts)
     _say_what_to_hand_out(directory, options, urls)
+    if config.backup is None and primary is None:
+        say("This cluster has no backup, so the ledger is lost if its disks are. See docs/operate/backups.md.")
     warn_of_zones(config)
     for warning in backup_env.warnings:
         warn(warning)
