@@ -5,6 +5,7 @@ Those that create something end in an EventCreation (creation.py), which batches
 """
 
 import asyncio
+import time
 from collections.abc import Coroutine, Mapping, Sequence
 from datetime import date
 from functools import partial
@@ -17,7 +18,7 @@ from raftpay.client.arguments import (
 )
 from raftpay.client.core import ClientCore
 from raftpay.client.creation import EventCreation, check_known
-from raftpay.client.outcomes import OPERATOR_RESULTS, Outcome, Outcomes, ResultKind
+from raftpay.client.outcomes import OPERATOR_RESULTS, EndedHold, Outcome, Outcomes, ResultKind
 from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes, closing_legs, end_holds
 from raftpay.errors import ClientError, OutcomeUnknown, Rejected
 from raftpay.ledger import (
@@ -34,8 +35,12 @@ from raftpay.ledger.results import SettingResult
 from raftpay.ledger.types import Id, TransferDetails
 from raftpay.protocol import Operations
 
-# The wait for the backup gets at least this much time, even if the write has used up the call's deadline.
+# What follows a write in the same call gets at least this much time, even if the write has used up the deadline.
 _WAIT_S_MIN: Final = 0.001
+_ENDS_OF_HOLDS: Final = {
+    "expired": CreateTransferResult.PENDING_TRANSFER_EXPIRED,
+    "voided": CreateTransferResult.PENDING_TRANSFER_ALREADY_VOIDED,
+}
 
 
 class WriteMethods(ClientCore):
@@ -108,11 +113,36 @@ class WriteMethods(ClientCore):
         wait_for_backup: bool = False,
         **details: Unpack[TransferDetails],
     ) -> Outcome[CreateTransferResult]:
-        """Reserve an amount until it is captured or voided. It expires after `timeout_s` seconds; 0 means never."""
+        """Reserve an amount until it is captured or voided. It expires after `timeout_s` seconds; 0 means never.
+
+        A retry gives `exists` if the hold is still open, or if any of it was captured. If it has ended without paying
+        anything, the outcome is false: `pending_transfer_expired` or `pending_transfer_already_voided`.
+        """
+        began_s = time.monotonic()
         transfer = Transfer.hold(id, debit_account, credit_account, amount, timeout_s=timeout_s, **details)
-        return await self.create_transfer(
+        outcome = await self.create_transfer(
             transfer, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
         )
+        if outcome.result is CreateTransferResult.EXISTS:
+            return await self._outcome_of_retried_hold(id, outcome, began_s + self._deadline(deadline_s))
+        return outcome
+
+    async def _outcome_of_retried_hold(
+        self, id: Id, outcome: Outcome[CreateTransferResult], ends_s: float
+    ) -> Outcome[CreateTransferResult]:
+        """Look up a hold that exists, and return a refusal in place of `outcome` if it has ended without paying."""
+        left_s = max(_WAIT_S_MIN, ends_s - time.monotonic())
+        try:
+            (hold,) = await self._look_up(Operations.lookup_transfers, [id], read="linearizable", deadline_s=left_s)
+        except BaseException as error:
+            # The hold is in the ledger, but the caller gets no result. No later error may say that it had no effect.
+            self.transfer_creation.mark_in_doubt(id)
+            if isinstance(error, ClientError):
+                raise _unknown_after("the hold was placed earlier, but is not known to be open", error) from error
+            raise
+        if hold is None or hold.captured or hold.pending_status not in _ENDS_OF_HOLDS:
+            return outcome
+        return EndedHold(_ENDS_OF_HOLDS[hold.pending_status], outcome.timestamp)
 
     async def capture(
         self,
@@ -121,6 +151,7 @@ class WriteMethods(ClientCore):
         amount: int | None = None,
         *,
         keep_rest: bool = False,
+        forced: bool = False,
         deadline_s: float | None = None,
         sent_before: bool = False,
         wait_for_backup: bool = False,
@@ -129,8 +160,11 @@ class WriteMethods(ClientCore):
         """Capture all of a hold, or `amount` of it. `id` is a new id for the capture itself.
 
         The rest of the hold is released, unless `keep_rest` is set.
+
+        forced: if True, the amount may exceed the hold, and no limit or freeze declines it. It needs the right "force".
+            A hold that has expired cannot be captured even so: make a forced transfer instead.
         """
-        transfer = Transfer.capture(id, hold_id, amount, keep_rest=keep_rest, **details)
+        transfer = Transfer.capture(id, hold_id, amount, keep_rest=keep_rest, forced=forced, **details)
         return await self.create_transfer(
             transfer, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
         )
@@ -157,13 +191,17 @@ class WriteMethods(ClientCore):
         transfer_id: Id,
         amount: int | None = None,
         *,
+        forced: bool = False,
         deadline_s: float | None = None,
         sent_before: bool = False,
         wait_for_backup: bool = False,
         **details: Unpack[TransferDetails],
     ) -> Outcome[CreateTransferResult]:
-        """Send back all of a transfer or capture, or `amount` of it. `id` is a new id for the refund itself."""
-        transfer = Transfer.refund(id, transfer_id, amount, **details)
+        """Send back all of a transfer or capture, or `amount` of it. `id` is a new id for the refund itself.
+
+        forced: if True, no limit or freeze declines it. It needs the right "force".
+        """
+        transfer = Transfer.refund(id, transfer_id, amount, forced=forced, **details)
         return await self.create_transfer(
             transfer, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
         )
@@ -235,7 +273,8 @@ class WriteMethods(ClientCore):
         try:
             await self._ask(Operations.wait_for_backup, rows.Request(), deadline_s=deadline_s)
         except ClientError as error:
-            raise _not_backed_up(_cause_of(error)) from _cause_of(error)
+            what = "the ledger has answered, but the answer is not known to be in the backup"
+            raise _unknown_after(what, _cause_of(error)) from _cause_of(error)
 
     def _create(
         self,
@@ -398,11 +437,11 @@ def _cause_of(error: ClientError) -> ClientError:
     return error
 
 
-def _not_backed_up(cause: ClientError) -> OutcomeUnknown:
-    """Return the error for a write that has its answer, but whose wait for the backup has failed."""
+def _unknown_after(what: str, cause: ClientError) -> OutcomeUnknown:
+    """Return the error for a write that has its answer, but whose next step has failed."""
     rejection = cause if isinstance(cause, Rejected) else None
     return OutcomeUnknown(
-        f"the ledger has answered, but the answer is not known to be in the backup: {cause.args[0]}",
+        f"{what}: {cause.args[0]}",
         "Correct that first, then send the same request again" if rejection else "Send the same request again",
         rejection=rejection,
     )
