@@ -8,8 +8,6 @@ from pathlib import Path
 from typing import Final
 
 from raftpay import native
-from raftpay.admin.certificates import make_authorities, make_client_certificate, make_node_certificate
-from raftpay.config import ClusterConfig
 from raftpay.local.cluster import READY_TIMEOUT_S, LocalCluster
 from raftpay_lab.bench.accounts import SHAPE_ACCOUNTS, open_accounts, open_missing
 from raftpay_lab.drills.load import LoadTarget, run_load
@@ -60,14 +58,6 @@ def wait_quiet(cluster: LocalCluster) -> float:
             return used_s
 
 
-def make_certificates(config: ClusterConfig) -> None:
-    if config.tls is not None:
-        make_authorities(config.cluster_id, config.tls.folder)
-        make_client_certificate(config.cluster_id, config.tls.folder, config.tls.client)
-        for name in config.nodes:
-            make_node_certificate(config.cluster_id, config.tls.folder, name)
-
-
 @contextmanager
 def loaded_cluster(
     folder: Path,
@@ -78,11 +68,8 @@ def loaded_cluster(
     ready_s: float = READY_TIMEOUT_S,
     environment: Mapping[str, str] | None = None,
 ) -> Iterator[LocalCluster]:
-    """settings, environment: as for LocalCluster; with "[tls]" the cluster gets certificates."""
-    cluster = LocalCluster(folder, nodes=nodes, settings=settings, environment=environment)
-    cluster.open()
-    make_certificates(cluster.config)
-    with cluster:
+    """settings, environment: as for LocalCluster."""
+    with LocalCluster(folder, nodes=nodes, settings=settings, environment=environment) as cluster:
         cluster.wait_ready(timeout_s=ready_s)
         run_load(_open(place_of(cluster), accounts))
         yield cluster

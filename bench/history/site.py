@@ -15,12 +15,13 @@ from typing import Final
 
 import msgspec
 
-from bench.cluster import make_certificates, wait_quiet
+from bench.cluster import wait_quiet
 from bench.history.page_cache import limited
 from bench.history.volume import Volume
 from bench.history.wallet import BATCH_PAYMENTS, HOLD_EVERY, TRANSFERS_PER_PAYMENT, Wallet
 from bench.usage import memory_of
 from raftpay import AsyncClient, Client, Transfer
+from raftpay.admin.certificates import make_local_certificates
 from raftpay.backup.keys import make_key_files
 from raftpay.config import load, render_local
 from raftpay.history.index.read_cache import CACHE_BYTES
@@ -121,7 +122,7 @@ class Site:
         text = render_local(cluster_id=CLUSTER_ID, ports=free_pairs(nodes))
         (self.folder / CONFIG_NAME).write_text(f"{text}{_SETTINGS}{backup_settings(self.target, self.folder)}[tls]\n")
         (self.folder / NEW_NAME).touch()
-        make_certificates(load(self.folder / CONFIG_NAME))
+        make_local_certificates(load(self.folder / CONFIG_NAME))
 
     def rent_volumes(self, transfers: int) -> None:
         size_bytes = _VOLUME_BYTES_MIN + _VOLUME_BYTES_PER_TRANSFER * transfers
