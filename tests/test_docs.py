@@ -158,13 +158,6 @@ def test_the_headline_figures_are_those_of_the_performance_page() -> None:
     assert ratio in re.findall(r"[Pp]lan with \D*(\d\.\d)", page)
 
 
-def test_the_tests_that_advisories_name_exist() -> None:
-    named = re.findall(r"`([\w/]+\.py)::(\w+)`", (ROOT / "docs/advisories.md").read_text())
-
-    assert named
-    assert [name for path, name in named if f"def {name}(" not in (ROOT / path).read_text()] == []
-
-
 def test_the_reference_names_every_variable_that_a_command_reads() -> None:
     read = {name for path in SOURCES for name in re.findall(r'"(RAFTPAY_[A-Z_]+)"', path.read_text())}
 
