@@ -40,8 +40,8 @@ SCRIPT = """
     audit |
     sample | --accounts 40 --payments 20
     account load | sample/accounts.csv
-    pay --check | pay.csv
-    pay | pay.csv
+    pay --check | pay.csv --run r --new --key line
+    pay | pay.csv --run r --new --key line
     export | --to history
     check --deep |
     bench | single --seconds 0.1 --accounts 2 --yes --out bench.json
