@@ -47,7 +47,7 @@ async def pay_message(data: bytes, client: AsyncClient, *, deadline_s: float | N
     `deadline_s` replaces the client's own deadline for each request. The XML is processed on a separate thread.
 
     Raises Rejected if the client lacks the right to pay this message, or the cluster cannot take it yet. This call has
-    then sent nothing, but an earlier call may have paid the message. If the ledger was restored from a backup
+    then paid nothing, but an earlier call may have paid the message. If the ledger was restored from a backup
     meanwhile, it raises BooksRestored, or an error whose cause is BooksRestored.
     """
     clock_error = None
@@ -78,6 +78,9 @@ async def pay_message(data: bytes, client: AsyncClient, *, deadline_s: float | N
     except ClientError as error:
         # After any other error the sender still gets a report, in which the unanswered payments are pending.
         if is_restored(error) or (isinstance(error, Rejected) and not record.begun_at):
+            raise
+        # A report could not say which debit is forbidden, and would only ask for the same message again.
+        if isinstance(error, Rejected) and error.code == "role" and not created:
             raise
     xml = io.BytesIO()
     await asyncio.to_thread(statuses.write, xml, record.done_at or record.begun_at)

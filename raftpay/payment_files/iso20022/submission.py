@@ -89,13 +89,13 @@ async def _write_records(client: AsyncClient, message: IsoMessage, deadline_s: f
     reference = f"{message.content} {message.layout.kind} {message.id}"
     # Add metadata, which the payments need too, so that a cluster without it refuses before recording the MsgId.
     last = replace(register_record(ids[-1], reference), metadata={"message_id": message.id})
-    chain = [*(register_record(record_id, reference, flags=TransferFlag.LINKED) for record_id in ids[:-1]), last]
+    id_records = [*(register_record(record_id, reference) for record_id in ids[:-1]), last]
     for attempt in itertools.count():
         order_id = message.order_record_id(attempt)
-        order_records = (
-            [register_record(order_id, f"{ids[0]} {message.id}", flags=TransferFlag.LINKED)] if order_id else []
-        )
-        outcomes = await client.create_transfers([*order_records, *chain], deadline_s=deadline_s)
+        # The order's record comes last. A frozen register spends the first id of the chain, and a new MsgId must help.
+        *linked, end = [*id_records, register_record(order_id, f"{ids[0]} {message.id}")] if order_id else id_records
+        chain = [*(replace(record, flags=TransferFlag.LINKED) for record in linked), end]
+        outcomes = await client.create_transfers(chain, deadline_s=deadline_s)
         done, *records = await client.lookup_transfers(
             [ids[0] + _DONE, *ids], read="linearizable", deadline_s=deadline_s
         )

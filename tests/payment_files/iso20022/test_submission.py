@@ -13,11 +13,11 @@ from mockbank import schema
 from raftpay import AsyncClient, Client
 from raftpay.app.statement import PAGE_TRANSFERS, Period
 from raftpay.errors import Rejected
-from raftpay.ledger import Account, AccountFlag, CreateTransferResult, Transfer
+from raftpay.ledger import Account, AccountFlag, CreateTransferResult, OperatorAction, Transfer
 from raftpay.payment_files import csv_writer
 from raftpay.payment_files.iso20022 import pay_message, status
 from raftpay.payment_files.iso20022.camt import camt053
-from raftpay.payment_files.register import FILES, RUNS, register_record
+from raftpay.payment_files.register import CURRENCY, FILES, RUNS, register_record
 from raftpay.protocol import Role
 from tests.conftest import own_cluster
 from tests.payment_files.iso20022.back_office import Office
@@ -157,6 +157,21 @@ def test_an_order_that_was_rejected_entirely_may_be_exported_again_until_it_is_p
     office.create(Transfer(f"fund-{office.poor}", office.firm, office.poor, 5000))
 
     assert [answer("M3"), answer("M4"), answer("M3")] == [["ACSC", "ACSC"], ["RJCT DU01"], ["ACSC", "ACSC"]]
+    assert office.received() == 1000
+
+
+def test_an_order_that_a_frozen_register_has_refused_is_paid_once_under_a_new_message_id(office):
+    def answer(message_id):
+        return statuses(office.post(pain001(office.payment("E1"), message_id=message_id))[0].xml)
+
+    with Client(office.addresses) as client:
+        client.create_account(Account(FILES, CURRENCY))
+        assert client.operate(OperatorAction.FREEZE, FILES)
+        refused = answer("M1")
+        assert client.operate(OperatorAction.UNFREEZE, FILES)
+
+    assert refused == answer("M1") == ["RJCT NARR"]
+    assert [answer("M2"), answer("M3")] == [["ACSC", "ACSC"], ["RJCT DU01"]]
     assert office.received() == 1000
 
 
@@ -300,6 +315,19 @@ async def test_a_limited_token_pays_messages_from_its_accounts_and_cannot_touch_
                 with pytest.raises(Rejected):
                     await pay_message(pacs004(not_received, message_id="R2"), shop)
         assert (await admin.lookup_accounts(["b"]))[0].balance == 2000
+
+
+async def test_a_limited_token_learns_why_it_may_not_debit_an_account_of_its_message(in_process_nodes, tmp_path):
+    async with running(tmp_path) as (cluster, admin, tls):
+        await admin.create_account(Account("shop:free", "EUR"))
+        token = await admin.add_access("shop", Role.PAYER, accounts="shop:")
+        await level(cluster)
+        async with AsyncClient(cluster.config.client_addresses, certificate=tls / "any", token=token) as shop:
+            for debtor, reason in (("shop:typo", "there is no account"), ("shop:free", "has no overdraft limit")):
+                order = pain001(Payment("E1", "b", debtor=debtor))
+                with pytest.raises(Rejected, match=reason):
+                    await pay_message(order, shop)
+        assert (await pay_message(order, admin)).status == "ACSC"
 
 
 HOSTILE = '=1+1 <b>&"\x00\x1b\r\n'
