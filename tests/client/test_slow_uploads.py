@@ -110,3 +110,20 @@ async def test_new_requests_do_not_keep_a_connection_whose_host_acknowledges_the
 
         assert node.connections_made == 2
         assert all(await asyncio.gather(*calls))
+
+
+@pytest.mark.unhurried
+async def test_each_dead_connection_is_given_up_after_the_usual_silence_if_uploads_are_quick(monkeypatch):
+    monkeypatch.setattr("raftpay.client.connections.connection._UPLOAD_KEPT_S", SILENCE_S / 10)
+    async with peers() as (node,), AsyncClient([node.address], silence_s_max=SILENCE_S) as client:
+        assert await client.create_transfers(BATCH)
+        for _ in range(2):
+            # A firewall forgets the connection while it is idle.
+            (connection,) = node.connections
+            connection.pause_reading()
+            await asyncio.sleep(SILENCE_S / 5)
+
+            assert await client.create_transfers(BATCH, deadline_s=2.5 * SILENCE_S)
+
+            connection.abort()
+            await node.wait_until(lambda: len(node.connections) == 1)
