@@ -32,8 +32,11 @@ def locked(path: Path, *, wait_s: float) -> Iterator[None]:
             descriptor = os.open(lock_path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o666)
             held.callback(os.close, descriptor)
             # The file stays, so colleagues who may write to the folder must be able to open it. Its owner sees to that.
-            with suppress(PermissionError):
-                os.fchmod(descriptor, lock_path.parent.stat().st_mode & 0o666)
+            with suppress(OSError):  # Only root may give a file away, and some file systems have no owners.
+                folder = lock_path.parent.stat()
+                os.fchmod(descriptor, folder.st_mode & 0o666)
+                os.fchown(descriptor, -1, folder.st_gid)
+                os.fchown(descriptor, folder.st_uid, -1)
             while not _try_lock(descriptor):
                 if time.monotonic() >= deadline_s:
                     raise NotCommitted(

@@ -77,6 +77,15 @@ def test_whoever_may_write_to_the_folder_may_open_its_lock(tmp_path):
     assert (tmp_path / ".raftpay.lock").stat().st_mode & 0o777 == 0o660
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root may give a file away")
+def test_a_command_under_sudo_leaves_the_lock_to_the_folder_s_owner_and_group(tmp_path):
+    os.chown(tmp_path, 1234, 5678)
+
+    assert not is_locked(tmp_path)
+    lock = (tmp_path / ".raftpay.lock").stat()
+    assert (lock.st_uid, lock.st_gid) == (1234, 5678)
+
+
 @folder_or_file
 def test_a_killed_holder_leaves_no_stale_lock(tmp_path, processes, name):
     code = (
