@@ -5,7 +5,7 @@ leader, restarts it, refills a wiped follower, and restores the backup into a ne
 two ledgers. Allow 700 bytes of memory and 3 kB of disk for an account.
 
 With `--release FOLDER` the nodes run the release in that folder, with long election timeouts. With `--nodes 1` there is
-no election and no refill; release 0.4.0 needs three.
+no election and no refill.
 """
 
 import argparse

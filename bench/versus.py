@@ -25,15 +25,14 @@ CSV_RATIO_MIN: Final = 0.85
 TURN_S: Final = 0.4
 BULK_TURN_S: Final = 1.5
 BESIDE_TURN_S: Final = 3.0
-# Uses only what bench/ has had since ca7468e. A turn ends when the nodes have done what it left, such as sealing.
+# Uses only what the bench/ of 0.12.0 has too. A turn ends when the nodes have done what it left, such as sealing.
 _SIDE: Final = """
 import contextlib, gc, io, json, os, pathlib, random, subprocess, sys, time
 import bench.__main__ as main
 from bench.__main__ import BESIDE, WORKS, loaded_cluster, measure_work
 from raftpay import Account, Client, native
 
-# Up to release 0.4.0, CallSchedule was called Schedule.
-loads = sys.modules[(getattr(main, "CallSchedule", None) or main.Schedule).__module__]
+loads = sys.modules[main.CallSchedule.__module__]
 usual_s = loads.WARM_UP_S
 
 def used_s():

@@ -286,7 +286,7 @@ def _take_over(settings: CliSettings, *, is_switch: bool, accepts_loss: bool, sk
             f"This cluster has taken over. {warning} If disks of the lost cluster can be read, "
             "`raftpay reconcile --old DIR --apply` brings them back."
         )
-    if epoch.is_admitted is False:  # None means that an older release is involved, which does not report this.
+    if epoch.is_admitted is False:  # None means that a release without `raftpay admit` made the recovery.
         say("New payments are refused until `raftpay admit`.")
     return ExitCode.OK
 

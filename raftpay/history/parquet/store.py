@@ -4,7 +4,7 @@ codec.py writes the files and normally reads them. DuckDB is the fallback reader
 with DuckDB and for installations without the compiled module.
 
 DuckDB is imported on first use, because that costs about 50 MB and a third of a second. It needs a path, so it gets the
-bytes as an in-memory file (memfd), or on macOS as a temporary file. It is never called on the event loop.
+bytes as a temporary file without a name. It is never called on the event loop.
 """
 
 # ruff: noqa: S608  (only column names, numbers and quoted texts of our own are put into SQL here)
