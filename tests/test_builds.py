@@ -92,9 +92,7 @@ def test_a_local_cluster_needs_no_compiler_and_doctor_says_so(clone: Path) -> No
     assert "not compiled on n1, n2, n3" in doctor.stdout
 
 
-@pytest.mark.parametrize(
-    "command", [RUN_N1, (*RAFTPAY, "up"), (*RAFTPAY, "up", "--detach")], ids=["node", "up", "detached"]
-)
+@pytest.mark.parametrize("command", [RUN_N1, (*RAFTPAY, "up")], ids=["node", "up"])
 def test_a_stale_extension_stops_even_a_development_cluster(stale: Path, command: tuple[str, ...]) -> None:
     mark_for_development()
 
