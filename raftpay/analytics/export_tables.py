@@ -11,12 +11,12 @@ runs the query of each table there.
 # ruff: noqa: S608  (only names of columns, numbers and paths of our own are put into SQL here)
 
 import hashlib
-import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from datetime import date, timedelta
 from importlib import import_module
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -26,7 +26,7 @@ from raftpay.analytics.sql import configure_connection, load_recent, part_of
 from raftpay.analytics.sql_views import CARD_COLUMNS, MARKED_ACCOUNTS, views
 from raftpay.errors import StorageError
 from raftpay.history.columns import ACCOUNTS, BALANCES, Numbers, SegmentColumns, TableColumns, pieces_of
-from raftpay.history.parquet.store import quoted
+from raftpay.history.parquet.store import memory_file, quoted
 from raftpay.ledger.flags import NOTE
 from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
 from raftpay.ledger.system_rows import NoteDetails
@@ -242,9 +242,7 @@ def day_of(time_ns: int) -> date:
 
 def _parquet(connection: "DuckDBPyConnection", query: str) -> bytes:
     """Return the result of the query as the bytes of a Parquet file."""
-    # The file has no name, so that a killed export leaves no copy of the ledger in the temporary folder.
-    with tempfile.TemporaryFile() as file:
-        path = quoted(f"/dev/fd/{file.fileno()}")
-        connection.execute(f"COPY ({query}) TO {path} (FORMAT parquet, COMPRESSION zstd, USE_TMP_FILE false)")
-        file.seek(0)
-        return file.read()
+    # The file is written in memory, so that a killed export leaves no copy of the ledger in the temporary folder.
+    with memory_file(b"") as path:
+        connection.execute(f"COPY ({query}) TO {quoted(path)} (FORMAT parquet, COMPRESSION zstd, USE_TMP_FILE false)")
+        return Path(path).read_bytes()

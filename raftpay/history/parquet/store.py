@@ -4,11 +4,13 @@ codec.py writes the files and normally reads them. DuckDB is the fallback reader
 with DuckDB and for installations without the compiled module.
 
 DuckDB is imported on first use, because that costs about 50 MB and a third of a second. It needs a path, so it gets the
-bytes as a temporary file without a name. It is never called on the event loop.
+bytes as an in-memory file (memfd), or on macOS as a temporary file. It is never called on the event loop.
 """
 
 # ruff: noqa: S608  (only column names, numbers and quoted texts of our own are put into SQL here)
 
+import ctypes
+import os
 import tempfile
 import threading
 from collections.abc import Iterable, Iterator
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
 
 # DuckDB's memory limit.
 _MEMORY_MAX: Final = "512MB"
+_MFD_CLOEXEC: Final = 1
 SQL_TYPES: Final = {"<i8": "BIGINT", "<i4": "INTEGER", "<u4": "UINTEGER", "<u2": "USMALLINT"}
 
 
@@ -139,14 +142,38 @@ class ParquetStore:
     @contextmanager
     def _reading(self, name: str, data: bytes) -> Iterator[tuple["DuckDBPyConnection", str]]:
         """Yield the DuckDB connection and a path to `data`. DuckDB's errors become CorruptionError."""
-        with tempfile.TemporaryFile() as file, self._lock:
-            file.write(data)
-            file.flush()
+        with memory_file(data) as path, self._lock:
             try:
-                yield self._connection(), f"/dev/fd/{file.fileno()}"
+                yield self._connection(), path
             # DuckDB raises UnicodeDecodeError if its own error message quotes corrupt bytes.
             except (import_module("duckdb").Error, UnicodeDecodeError) as error:
                 raise CorruptionError(f"{name}: not readable as part of a segment: {error}", files=[name]) from error
+
+
+@contextmanager
+def memory_file(data: bytes) -> Iterator[str]:
+    """Yield a path at which this process can open these bytes as a file, kept in memory if the system allows.
+
+    A temporary file would not do for a node, which must go on reading its history when its disk is full.
+    """
+    # libc is called directly, because Python builds for old systems, such as conda's, lack os.memfd_create.
+    memfd_create = getattr(ctypes.CDLL(None, use_errno=True), "memfd_create", None)
+    if memfd_create is None or not os.path.isdir("/proc/self/fd"):
+        with tempfile.NamedTemporaryFile(prefix="raftpay-segment-") as file:
+            file.write(data)
+            file.flush()
+            yield file.name
+        return
+    descriptor = memfd_create(b"segment", _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    try:
+        view = memoryview(data)
+        while view:
+            view = view[os.write(descriptor, view) :]
+        yield f"/proc/self/fd/{descriptor}"
+    finally:
+        os.close(descriptor)
 
 
 def _check_columns(
