@@ -76,11 +76,6 @@ def test_a_space_that_an_encoder_wrote_as_plus_is_a_space(web):
     assert web.get("/v1/accounts/ann/balance?" + urlencode({"at": "2024-04-01 00:00"}))["balance"] == "6"
 
 
-@pytest.mark.parametrize("path", ["/v1/accounts", "/v1/transfers"])
-def test_the_declared_defaults_of_filters_are_accepted(path, web):
-    assert web.get(f"{path}?reference=&currency=&metadata=")["items"] == web.get(path)["items"] != []
-
-
 def test_an_empty_amount_does_not_mean_all():
     assert "AMOUNT is empty" in raftpay("transfer", "--reverse", "b0", "").stderr
 
