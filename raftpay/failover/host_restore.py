@@ -26,6 +26,7 @@ from msgspec.structs import replace
 
 from raftpay.config import ClusterConfig
 from raftpay.errors import ConfigError
+from raftpay.ledger import Access
 from raftpay.raft.configurations import Member, Members, bootstrap_id, encode_members
 from raftpay.replica.state_machine import COMMAND_VERSION
 from raftpay.storage.hard_state import draw_incarnation
@@ -102,7 +103,7 @@ class HostRestore:
     """Describes the restore of the one node `name`. `first_ticket` is from the first host, or None on that host.
 
     `is_copy` makes a test copy. `point` is the command-line option that chose an earlier point in time, or "".
-    `revoked` has the sorted names that stay revoked. The constructor raises ConfigError if this host must not restore.
+    `revoked` is the sorted access that stays revoked. The constructor raises ConfigError if this host must not restore.
     """
 
     def __init__(
@@ -113,14 +114,15 @@ class HostRestore:
         *,
         is_copy: bool,
         point: str,
-        revoked: Sequence[str] = (),
+        revoked: Sequence[Access] = (),
     ) -> None:
         self.node = config.node(name)
         self.first_ticket = first_ticket
         self._config = config
         is_standby = config.standby is not None and not is_copy
         # The options on which all hosts must agree. They are hashed into the first node's directory id.
-        self._options = " ".join([f"{config.cluster_id} {is_copy} {is_standby} {point}", *revoked])
+        revocations = "".join(f" {entry.name} {entry.accounts}" for entry in revoked)
+        self._options = f"{config.cluster_id} {is_copy} {is_standby} {point}{revocations}"
         own_place = sorted(config.nodes).index(name)
         self._place = own_place if first_ticket is None else first_ticket.place
         self._nonce = secrets.randbits(_NONCE_BITS) if first_ticket is None else first_ticket.nonce

@@ -19,6 +19,7 @@ from msgspec import Struct
 from raftpay.backup.history_source import MissingHistory
 from raftpay.backup.rebuild import RebuiltLedger
 from raftpay.errors import CorruptionError, DataDirectoryError, Rejected
+from raftpay.failover.revocations import revoked_in
 from raftpay.history.missing import is_partial
 from raftpay.ledger import Ledger, TransferQuery
 from raftpay.ledger.query.pagination import pages
@@ -290,6 +291,7 @@ def surviving_ledger(
             is_of_majority=survey.has_majority,
             is_forked=any(disk.forked for disk in survey.survivors),
             unapplied=tuple(events_in(entries_between(replica.journal, last_index + 1, best.last_index))),
+            revoked_later=tuple(revoked_in(entries_between(replica.journal, last_index + 1, best.last_index))),
         )
 
 

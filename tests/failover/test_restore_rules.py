@@ -8,15 +8,14 @@ import pytest
 from raftpay.backup.rebuild import RebuiltLedger, copy_state
 from raftpay.errors import DataDirectoryError, DiskFullError, Rejected
 from raftpay.failover.restore import fill_disks, restore_into, scratch_folder
+from raftpay.failover.surviving_disks import survey_disks, surviving_ledger
 from raftpay.ledger import Access, Account, AuditEvent, CreateAccounts
 from raftpay.raft.configurations import bootstrap_id, encode_members
-from raftpay.raft.log import REGULAR
-from raftpay.replica.failed_entries import events_in
 from raftpay.replica.stored import StoredReplica
-from raftpay.server.writes.requests import build_command, check_single_request
+from raftpay.server.writes.requests import check_single_request
 from raftpay.storage.directory import lock_if_unused, read_identity
 from raftpay.storage.disk import RealDisk, storage_error
-from raftpay.storage.journal import Entry
+from raftpay.storage.journal import Journal
 from raftpay.storage.marker_files import (
     has_synchronous_origin,
     may_be_standby,
@@ -28,6 +27,8 @@ from raftpay_lab.sim.world.disk import SimDisk
 from tests.backup.saving import fill_segment, save
 from tests.failover.disks import MEMBERS, new_cluster, opened
 from tests.lone_node import CLUSTER, OLD, PARTS, URL
+from tests.replica import data_directory
+from tests.replica.data_directory import LAST, command
 from tests.tables import case, raises_like, table
 
 pytestmark = pytest.mark.usefixtures("without_fsync")
@@ -197,11 +198,20 @@ def test_a_restore_on_a_full_disk_says_to_run_it_again(tmp_path):
         restore_into(CLUSTER, rebuilding(), new_cluster(tmp_path, ""), 0)
 
 
-def test_a_recovery_that_stops_before_a_revocation_keeps_it(node, tmp_path):
+def test_a_recovery_that_stops_before_a_revocation_keeps_it(tmp_path):
+    grant = AuditEvent("root", "add_access thief payer shop:", Access("thief", "payer", bytes(32), "shop:"))
     revocation = AuditEvent("root", "remove_access thief", Access("thief", ""))
-    entry = Entry(99, 1, REGULAR + build_command(1, [check_single_request(revocation)]))
-    state = rebuilt(node, unapplied=tuple(events_in([entry])))
+    granting, revoking = (command(10**6, check_single_request(event)) for event in (grant, revocation))
 
-    summary = restore_into(CLUSTER, nullcontext(state), new_cluster(tmp_path, ""), 0)
+    def append_entries(directory):
+        with closing(Journal.open(directory.disk, data_directory.OPTIONS)) as journal:
+            for index, payload in enumerate([granting, revoking[:-1], revoking], LAST + 1):
+                journal.append(index, 1, payload)
+            journal.sync()
 
-    assert (summary.revoked, state.ledger.access["thief"].role) == (["thief"], "")
+    disks = survey_disks([data_directory.node(tmp_path / "old" / "n1", change=append_entries)])
+    with surviving_ledger(disks, data_directory.SIZES, to_index=LAST) as state:
+        summary = restore_into(CLUSTER, nullcontext(state), new_cluster(tmp_path, ""), 0)
+
+        assert summary.revoked == ["thief"]
+        assert state.ledger.access["thief"] == Access("thief", "", accounts="shop:")

@@ -14,6 +14,7 @@ from raftpay.backup.repository import open_backups
 from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.config import load
 from raftpay.gateway.gateway import GatewayOptions
+from raftpay.ledger import Access
 from raftpay.protocol import Role
 from raftpay_cli.exits import ExitCode
 from tests.cli.usage import assert_usage_error
@@ -43,6 +44,8 @@ async def make_backups(site):
         await admin.remove_access("thief")
         make_client_certificate("pay", tls, "certified", role="payer")
         await admin.remove_access("certified")
+        await admin.add_access("late", Role.PAYER, accounts="shop:")
+        await admin.remove_access("late")
         for name in ("log", "snapshot"):
             (site.folder / name).mkdir()
             url = (site.folder / name).as_uri()
@@ -89,11 +92,11 @@ async def test_a_restore_to_before_a_theft_keeps_the_thief_out(site, target):
 
     done = await asyncio.to_thread(restore, target, "--before", "theft", "--json")
 
-    assert json.loads(done.stdout)["revoked"] == ["certified", "thief"], done.output
+    assert json.loads(done.stdout)["revoked"] == ["certified", "late", "thief"], done.output
     config = load(Path("cluster.toml"))
     addresses, nodes_ca = config.client_addresses, Path("tls/nodes-ca.crt")
     async with (
-        running(Cluster(config, is_bootstrapped=True)),
+        running(Cluster(config, is_bootstrapped=True)) as restored,
         AsyncClient(addresses, certificate=config.certificate) as admin,
         AsyncClient(addresses, certificate=nodes_ca, token=site.tokens["thief"]) as thief,
         AsyncClient(addresses, certificate=nodes_ca, token=site.tokens["honest"]) as honest,
@@ -101,6 +104,10 @@ async def test_a_restore_to_before_a_theft_keeps_the_thief_out(site, target):
         assert await honest.lookup_transfers(["theft"]) == [None]
         with pytest.raises(Rejected, match="revoked"):
             await thief.lookup_accounts(["a"])
+        # The prefix decides who may end the holds of that token, once `reconcile` has brought them back.
+        assert (await restored.leader()).replica.ledger.access["late"] == Access("late", "", accounts="shop:")
+        audit = json.loads((await asyncio.to_thread(succeed, "audit", "--json")).stdout)["acts"]
+        assert ("(restore)", "remove_access thief") in [(event["by"], event["act"]) for event in audit]
         await admin.open_books()
         await admin.admit_writes()
         # If the revocation was a mistake, its victim gets a new name.
@@ -135,7 +142,7 @@ def test_hosts_join_only_with_the_same_revocations(site):
     block.write_bytes(b"damaged")
     refused = restore("log", point, "--node=n3", f"--join={ticket}")
 
-    assert json.loads(joined.stdout)["revoked"] == ["certified", "thief"]
+    assert json.loads(joined.stdout)["revoked"] == ["certified", "late", "thief"]
     assert "Not searched for revocations" in refused.stderr
     assert "would not restore the same cluster" in refused.stderr
 
