@@ -3,6 +3,7 @@
 import asyncio
 import json
 import shutil
+import tempfile
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -145,6 +146,15 @@ def test_hosts_join_only_with_the_same_revocations(site):
     assert json.loads(joined.stdout)["revoked"] == ["certified", "late", "thief"]
     assert "Not searched for revocations" in refused.stderr
     assert "would not restore the same cluster" in refused.stderr
+
+
+def test_the_search_for_revocations_needs_no_room_in_the_temporary_folder(site, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(Path("unusable").absolute()))
+
+    done = restore("snapshot", "--before", "theft", "--copy", "--into", "new/copy", "--json")
+
+    assert done.exit_code == ExitCode.OK, done.output
+    assert "thief" in json.loads(done.stdout)["revoked"]
 
 
 async def test_the_copy_of_an_encrypted_backup_answers_only_with_a_token(site):
