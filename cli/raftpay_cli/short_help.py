@@ -15,7 +15,7 @@ COMMON_OPTIONS: Final = {
     "account load": ("--check", "--map", "--report"),
     "transfer create": ("--id", "--reference", "--pending", "--post", "--void", "--reverse"),
     "transaction create": ("--leg", "--id", "--reference", "--pending"),
-    "pay": ("--check", "--map", "--run", "--report"),
+    "pay": ("--check", "--run", "--new", "--key", "--map"),
     "history": ("--from", "--to", "--limit", "--format"),
     "export": ("--to", "--until", "--from", "--identity"),
     "up": ("--nodes", "--data", "--detach", "--http-port", "--webhook"),

@@ -398,12 +398,19 @@ def test_the_same_file_in_another_encoding_does_not_get_other_keys(office):
 
 
 @pytest.mark.parametrize("flags", [LATER, [*LATER, "--skip-malformed"], [*LATER, "--check"]])
-@pytest.mark.parametrize("respelt", ["04.01.2027", "1/4/27", "2027/01/04", "4.1.27 0:00", "04-Jan-27", "Jan 27"])
-def test_a_date_that_a_spreadsheet_has_respelt_stops_the_file(office, respelt, flags):
-    pay(office, "days", ANN.replace("17", "2027-01-04"), *KEYED)
+@pytest.mark.parametrize(
+    ("paid", "respelt"),
+    [
+        *(("2027-01-04", date) for date in ("04.01.2027", "1/4/27", "2027/01/04", "4.1.27 0:00", "04-Jan-27")),
+        ("2027-01", "Jan 27"),
+        *(("1017", number) for number in ("1,017", "1.017,00", "1'017")),
+    ],
+)
+def test_a_key_that_a_spreadsheet_has_respelt_stops_the_file(office, paid, respelt, flags):
+    pay(office, "days", ANN.replace("17", paid), *KEYED)
 
-    assert pay(office, "days", BOB + ANN.replace("17", respelt), *flags) == 2
-    assert f"line 3: the key 'Nr' is {respelt}, a date" in office.said
+    assert pay(office, "days", ANN.replace("17", f'"{respelt}"') + BOB, *flags) == 2
+    assert f"line 2: the key 'Nr' is {respelt}, a spelling" in office.said
     assert office.has("ann", "bob") == [100, 0]
 
 
