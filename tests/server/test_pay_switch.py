@@ -66,6 +66,11 @@ async def test_pay_follows_a_switch_and_reports_a_loss(
         if is_lost:
             assert "lines that were confirmed may be missing" in said
             assert "do not pay out again" in said
+            async with command([old, standby], "pay", str(path)) as too_soon:
+                code, said = await ending(too_soon)
+            assert (code, "nothing was sent now" in said, "raftpay admit" in said) == (4, True, True)
+            async with command([standby], "admit", "--yes") as admitting:
+                assert (await ending(admitting))[0] == 0
         # After a loss this is the advice; after a switch a command that begins finds the new cluster.
         words = ["pay", str(path)] if is_lost else ["transfer", "alice", "bob", "0.00", "--id=after"]
         async with command([old, standby], *words) as again:
