@@ -101,7 +101,7 @@ def test_hosts_restore_lazily_and_pay_before_the_history_arrives(tmp_path: Path)
         new.kill_all()
 
 
-def test_new_wages_are_paid_with_a_key_or_a_name_before_the_history_arrives(tmp_path: Path, full_drill: None) -> None:
+def test_new_wages_are_paid_before_the_history_arrives(tmp_path: Path, full_drill: None) -> None:
     target = tmp_path / "target"
     target.mkdir()
     with with_a_sealed_segment(tmp_path, target.as_uri()) as old:
@@ -118,9 +118,9 @@ def test_new_wages_are_paid_with_a_key_or_a_name_before_the_history_arrives(tmp_
     with new:
         run(new, "open --yes")
         run(new, "admit --yes")
-        assert pay("wages", range(1, 51), "--key Nr --run 2027-01") == (50, 0)
-        assert pay("wages", range(1, 61), "--key Nr --run 2027-01") == (10, 50)
-        assert pay("fees", range(100, 150), "--run fees") == (50, 0)
+        assert pay("wages", range(501, 551), "--run 2027-01 --new --key Nr") == (50, 0)
+        assert pay("wages", range(501, 561), "--run 2027-01") == (10, 50)
+        assert pay("fees", range(100, 150), "--run fees --new --key Nr") == (50, 0)
         assert pay("refunds", range(200, 250), "--run fees") == (50, 0)
         assert "history_incomplete" in conditions(new)
         new.kill_all()
