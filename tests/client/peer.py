@@ -123,7 +123,7 @@ class Peer:
         # The lineages that clients have said they know, and what they are told.
         self.greetings: list[int | None] = []
         self.epoch = EpochInfo()
-        self.greeted: Action = lambda arrival: arrival.answer_with(welcome(self.epoch))
+        self.greeted: Action = lambda arrival: arrival.answer_with(welcome(arrival.peer.epoch))
         self.time = 1_000
         self._changed = asyncio.Event()
         self._server: asyncio.Server | None = None

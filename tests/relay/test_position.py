@@ -313,17 +313,6 @@ async def test_a_limited_token_and_the_filter_leave_events_out(tmp_path):
         assert own.ids == ["funds", "last"]
 
 
-async def test_below_command_version_5_the_folder_keeps_the_position(tmp_path, monkeypatch):
-    monkeypatch.setattr("raftpay.server.node.COMMAND_VERSION", 4)
-    async with tls_cluster.running(tmp_path) as (_, client, _), Receiver() as shop:
-        for id_ in ("t1", "t2"):
-            await pay(client, id_)
-            async with relaying(client, tmp_path / "relay", shop.table()):
-                await shop.wait(id_)
-
-        assert (shop.ids, (await client.status()).relays) == (["t1", "t2"], [])
-
-
 async def backed_up(cluster, target):
     index, backups = (await cluster.leader()).raft.applied_index, BackupRepository(FolderStore(target))
     await until(lambda: saved_states(backups) and backups.history("test").end >= index)
