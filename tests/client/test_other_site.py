@@ -15,7 +15,7 @@ from raftpay.wire.rpc import RpcRequest, encode_error
 from raftpay.wire.sockets import dial
 from tests.client.background import transfer
 from tests.client.peer import Arrival, Peer, answer, peers, refuse, stay_silent
-from tests.client.samples import FIRST, PROMOTED, STATUS, status_of, tell
+from tests.client.samples import FIRST, PROMOTED, STATUS
 
 pytestmark = pytest.mark.medium
 
@@ -135,7 +135,7 @@ async def test_a_silent_site_does_not_slow_the_search_for_a_leader(silent):
 @pytest.mark.unhurried
 async def test_a_silent_site_does_not_slow_the_probe_for_a_new_leader(silent):
     async with peers(2) as (old, new), client_of(old.address, *silent, new.address) as client:
-        old.usual, new.usual = stay_silent, tell(status_of(new))
+        old.usual, new.epoch = stay_silent, replace(FIRST, leader_address=new.address, is_ready=True)
 
         assert await client.create_transfer(transfer("t"))
         assert now() < CONNECT_TIMEOUT_S
