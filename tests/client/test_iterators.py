@@ -7,7 +7,7 @@ from raftpay.ledger import Account, AccountsQuery, Command, CreateAccounts, Ledg
 
 
 @pytest.mark.parametrize(
-    ("query", "sizes"), [(AccountsQuery(), [100, 512, 88]), (AccountsQuery(limit=99), [99] * 7 + [7])]
+    ("query", "sizes"), [(AccountsQuery(), [100, 256, 256, 88]), (AccountsQuery(limit=99), [99] * 7 + [7])]
 )
 async def test_only_the_default_limit_grows(query, sizes):
     ledger, ids, fetched = Ledger(), [f"c:{number}" for number in range(700)], []

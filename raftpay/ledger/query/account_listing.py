@@ -189,7 +189,7 @@ class AccountLister:
         """Return whether the account matches the query, apart from its reference and its metadata."""
         accounts = self._accounts
         return (
-            accounts.ids[row].startswith(query.prefix)
+            (not query.prefix or accounts.ids[row].startswith(query.prefix))
             and (query.currency is None or accounts.currencies[row] == query.currency)
             and (query.status is None or accounts.status(row) == query.status)
         )
