@@ -17,6 +17,7 @@ from raftpay.ledger.row import joined_texts
 from raftpay.ledger.sealed_history import FailedId, RowQuery
 from raftpay.ledger.slices import run_slices
 from raftpay.storage.disk import RealDisk
+from tests.history.columnar import choose_layout
 from tests.history.histories import PLAIN, REFERENCES, run
 from tests.history.side_by_side import (
     STEADY,
@@ -57,12 +58,13 @@ def test_so_it_is_from_real_files_which_compiled_code_reads(tmp_path, monkeypatc
 
 
 @pytest.mark.medium
-def test_a_rows_texts_are_read_with_its_numbers_however_few_rows_have_any():
+def test_a_columnar_rows_texts_are_read_with_its_numbers_however_few_rows_have_any():
     pair, dice = SideBySide(Random(2)), Random(2)
     pair.maker.is_new = True
     rows = pair.maker.segment(6000)
     references = [dice.randbytes(60).hex() * (place % 2000 < 300) for place in range(len(rows.cells.ids))]
     rows.cells.references = joined_texts([references])
+    choose_layout(pair.archive, is_columnar=True)
     run(pair.archive.seal(rows))
     lookup, waits = pair.archive.lookup(0), 0
     pieces, pages = lookup._pages.pieces, []
