@@ -6,7 +6,7 @@ without an id got this one, where `name` is the value of --run, which could be e
     id = UUIDv8 of BLAKE2b-128, person "raftpay pay id 1", over msgpack(name) + msgpack(content),
          and for the k-th repetition of a line in the file (k = 1, 2, …) + msgpack(k)
 
-It sent a file in batches from the top, so a sample of the lines shows whether it has begun the file.
+It sent a file in batches from the top, so a sample of a very long file shows whether it has begun that file.
 """
 
 import codecs
@@ -24,6 +24,7 @@ import msgspec
 
 from raftpay.ledger import Transfer, TransferRecord
 from raftpay.payment_files.csv_writer import unescape_cell
+from raftpay.payment_files.formats.csv_reader import cell_at
 from raftpay.payment_files.formats.source import LineSource
 from raftpay.payment_files.forms import LineError, PaymentForm
 from raftpay.payment_files.register import ITEMS_PER_REQUEST, FileRegister, before_payments, is_payment, storable
@@ -47,9 +48,9 @@ def id_of(name: str, content: bytes, repetition: int = 0) -> str:
     return f"{digits[:8]}-{digits[8:12]}-8{digits[13:16]}-{variant}{digits[17:20]}-{digits[20:]}"
 
 
-async def find_payment(source: LineSource, register: FileRegister) -> TransferRecord | None:
+async def find_payment(source: LineSource, line_count: int, register: FileRegister) -> TransferRecord | None:
     """Return a payment that the first build made for a line of the file, under an id that the line lacks today."""
-    remaining = _former_ids(source)
+    remaining = _former_ids(source, line_count)
     while ids := list(islice(remaining, ITEMS_PER_REQUEST)):
         with before_payments():
             records = await register.client.lookup_transfers(ids)
@@ -58,17 +59,17 @@ async def find_payment(source: LineSource, register: FileRegister) -> TransferRe
     return None
 
 
-def _former_ids(source: LineSource) -> Iterator[str]:
+def _former_ids(source: LineSource, line_count: int) -> Iterator[str]:
     options = source.options
     given = ("", options.run.encode(errors="backslashreplace").decode(), storable(options.path.name))
     # macOS splits up accents, and the ids depend on a name's exact characters.
     names = {*given, *(unicodedata.normalize(form, name) for name in given for form in ("NFC", "NFD"))}
     form = PaymentForm(None, options.exponents)
     repetitions = Counter[bytes]()
-    for fields in _sampled_rows(source, form):
+    for fields in _sampled_rows(source, line_count, form):
         cell = fields.get("id", "")
         if literal := cell.strip():
-            if cell.startswith((' "', '="')) or unescape_cell(cell) != cell:
+            if _is_escaped(cell):
                 yield literal
             continue
         with suppress(LineError):
@@ -77,10 +78,16 @@ def _former_ids(source: LineSource) -> Iterator[str]:
             repetitions[content] += 1
 
 
-def _sampled_rows(source: LineSource, form: PaymentForm) -> Iterator[dict[str, str]]:
+def _is_escaped(cell: str) -> bool:
+    return cell.startswith((' "', '="')) or unescape_cell(cell) != cell
+
+
+def _sampled_rows(source: LineSource, line_count: int, form: PaymentForm) -> Iterator[dict[str, str]]:
+    """Yield the rows of the file's sample, and every row whose id that build read otherwise."""
     source.copy.file.seek(0)
     rows = csv.reader(codecs.iterdecode(source.copy.file, "utf-8-sig", errors="replace"))
     header: list[str] = []
+    id_at = None
     place = 0
     while True:
         try:
@@ -89,7 +96,8 @@ def _sampled_rows(source: LineSource, form: PaymentForm) -> Iterator[dict[str, s
                     header = [name.strip().lower() for name in row]
                     if not set(form.required) <= set(header):
                         return
-                elif is_sampled(place) and len(row) == len(header):
+                    id_at = header.index("id") if "id" in header else None
+                elif len(row) == len(header) and (is_sampled(place, line_count) or _is_escaped(cell_at(row, id_at))):
                     cells = zip(header, row, strict=True)
                     yield {name: cell for name, cell in cells if name in form.required or name in form.optional}
                 place += 1

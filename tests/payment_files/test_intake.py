@@ -148,6 +148,7 @@ def test_ids_that_have_lost_their_zeros_pay_nobody_twice(office: Office) -> None
 @pytest.mark.parametrize(("paid", "saved"), [("0007777", "7777"), ("7777", "07777"), ("7777.0", "7777")])
 @pytest.mark.parametrize("is_retried", [False, True])
 def test_a_respelt_id_is_found_wherever_its_line_stands(office: Office, paid, saved, is_retried, monkeypatch) -> None:
+    monkeypatch.setattr("raftpay.payment_files.spool._SAMPLED_WHOLLY_MAX", 5)
     monkeypatch.setattr("raftpay.payment_files.spool._SAMPLED_TOP", 5)
     if not is_retried:
         office.fund()
@@ -163,8 +164,10 @@ def test_a_respelt_id_is_found_wherever_its_line_stands(office: Office, paid, sa
 
 def test_an_id_that_a_program_has_paid_with_its_zeros_is_found(office: Office) -> None:
     office.apply(CreateTransfers([Transfer("0007", "firm", "bob", 500)]))
+    others = "".join(f"{number},firm,ann,1,EUR,\n" for number in range(100, 1150))
 
-    assert office.pay(f"id,{HEADER}7,firm,bob,5,EUR,\n") == 2
+    assert office.pay(f"id,{HEADER}{others}7,firm,bob,5,EUR,\n") == 2
+    assert "the same payment was made with the id 0007" in office.said
 
 
 @pytest.mark.parametrize(("flags", "code"), [([], 1), (["--run", "june"], 0)])

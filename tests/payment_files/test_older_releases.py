@@ -146,7 +146,8 @@ def test_a_reference_that_the_first_build_read_otherwise_does_not_hide_its_payme
     assert office.has("ann", "bob") == [1, 0]
 
 
-def test_a_late_batch_of_the_first_build_is_found_although_the_top_of_its_file_is_unpaid(office):
+def test_a_late_batch_of_the_first_build_is_found_although_the_top_of_its_file_is_unpaid(office, monkeypatch):
+    monkeypatch.setattr("raftpay.payment_files.spool._SAMPLED_WHOLLY_MAX", 1000)
     payments = [Transfer("", "firm", "ann", 10**6 + 100 * number, currency="EUR") for number in range(1300)]
     ids = [first_build.id_of("salaries.csv", first_build.content_of(payment)) for payment in payments]
     office.apply(CreateTransfers([Transfer(ids[n], "firm", "ann", payments[n].amount) for n in range(1150, 1250)]))
@@ -154,3 +155,43 @@ def test_a_late_batch_of_the_first_build_is_found_although_the_top_of_its_file_i
 
     assert office.pay(HEADER + lines, *new_run("june")) == 2
     assert "a file with its payment to ann" in office.said
+
+
+def test_one_id_that_the_first_build_paid_with_its_quotes_is_found_beyond_the_sample(office, monkeypatch):
+    monkeypatch.setattr("raftpay.payment_files.spool._SAMPLED_WHOLLY_MAX", 1)
+    monkeypatch.setattr("raftpay.payment_files.spool._SAMPLED_TOP", 1)
+    office.apply(CreateTransfers([Transfer('="03"', "firm", "cho", 400)]))
+
+    assert office.pay(numbered("id", "a", "b", '="03"')) == 2
+    assert office.has("cho") == [4]
+
+
+def test_a_payment_of_the_first_build_is_found_below_many_new_lines(office):
+    paid = Transfer("", "firm", "bob", 200, currency="EUR")
+    paid_id = first_build.id_of("salaries.csv", first_build.content_of(paid))
+    office.apply(CreateTransfers([Transfer(paid_id, "firm", "bob", 200)]))
+
+    assert office.pay(HEADER + "firm,ann,1,EUR,\n" * 1050 + "firm,bob,2,EUR,\n", *new_run("june")) == 2
+    assert "a file with its payment to bob" in office.said
+
+
+def test_a_file_that_gets_ids_after_0_12_0_began_it_without_is_refused(office, pay_then):
+    pay_then(V0_12, PLAIN)
+
+    assert office.pay(numbered("id", "a", "b", "c")) == 2
+    assert "salaries.csv, begun" in office.said
+    assert office.has("ann", "bob") == [1, 0]
+    office.node.ahead_ns = 92 * DAY_NS
+    assert office.pay(numbered("id", "d", "e", "f")) == 0
+
+
+@pytest.mark.parametrize(("first", "code", "balances"), [("Kovač", 2, [1, 0, 0]), ("Kovac", 0, [1, 2, 4])])
+def test_a_corrected_file_does_not_pay_keys_again_whose_encoding_0_12_0_has_guessed(
+    office, pay_then, first, code, balances
+):
+    text = numbered("Who", first, "Horvat", "Novak")
+    pay_then(V0_12, text.encode("cp1250"), "--key Who --run june")
+    office.path.write_bytes(text.replace("Novak", "Nowak").encode("cp1250"))
+
+    assert office.pay(None, "--run", "june", "--encoding", "windows-1250") == code
+    assert office.has("ann", "bob", "cho") == balances

@@ -182,7 +182,14 @@ def test_a_filled_down_total_is_not_paid_whatever_its_label(rows, line, label):
     assert (last.line, "it may be a total" in last.reason) == (line, True)
 
 
-@pytest.mark.parametrize("end", ["p3,firm,bob,550,Wage", "p3,firm,bob,550,Razem / p4,firm,cho,1,Wage"])
+@pytest.mark.parametrize(
+    "end",
+    [
+        "p3,firm,bob,550,Wage",
+        "p3,firm,bob,550,Razem / p4,firm,cho,1,Wage",
+        "Razem,firm,bob,550,Wage / p4,firm,cho,1,Wage",
+    ],
+)
 def test_a_filled_down_total_is_not_paid_although_its_id_was_counted_on(end):
     with pytest.raises(ConfigError, match="it may be a total"):
         euros(f"id,{BOTH_ACCOUNTS}p1,firm,ann,500,Wage / p2,firm,bob,50,Wage / {end}")
