@@ -414,3 +414,10 @@ def test_number_cells_are_paid_as_text(processes, office: Office) -> None:
     assert office.pay() == 0
     (paid,) = office.node.ledger.lookup_transfers(["17"])
     assert (paid.amount, paid.reference, paid.metadata) == (10025, "4711", {"order": "5"})
+
+
+def test_a_paid_line_is_not_refused_for_its_zeros_since_another_id_would_pay_it_again(office: Office) -> None:
+    assert office.pay(f"id,{HEADER}07,firm,bob,5,EUR,\n7,firm,bob,5,EUR,June\n") == 0
+
+    assert office.pay() == 6
+    assert office.has("bob") == [10]
