@@ -195,3 +195,19 @@ def test_a_corrected_file_does_not_pay_keys_again_whose_encoding_0_12_0_has_gues
 
     assert office.pay(None, "--run", "june", "--encoding", "windows-1250") == code
     assert office.has("ann", "bob", "cho") == balances
+
+
+@pytest.mark.parametrize(
+    ("text", "flags"),
+    [
+        pytest.param(PLAIN.replace("cho,4.00,EUR,März", "bob,3.00,EUR,Razem"), NEW, id="a total"),
+        pytest.param(PLAIN.replace("cho", "ann"), NEW, id="a repeated key"),
+        pytest.param(PLAIN.replace("März", "1.6.2026").replace("Wage", "a", 1), new_run("x", "reference"), id="a date"),
+    ],
+)
+def test_nobody_is_told_to_edit_a_paid_file_which_would_then_be_unknown(office, pay_then, text, flags):
+    pay_then(V0_12, text, paid_count=3)
+    office.node.ahead_ns = 400 * DAY_NS
+
+    assert office.pay(None, *flags) == 2
+    assert "this very file was begun before, with other ids" in office.said
