@@ -28,12 +28,14 @@ from raftpay.payment_files.formats.csv_reader import cell_at
 from raftpay.payment_files.formats.source import LineSource
 from raftpay.payment_files.forms import LineError, PaymentForm
 from raftpay.payment_files.register import ITEMS_PER_REQUEST, FileRegister, before_payments, is_payment, storable
-from raftpay.payment_files.spool import is_sampled
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _content: Final = attrgetter(
     "debit_account", "credit_account", "amount", "currency", "code", "flags", "reference", "timeout_s"
 )
+_SAMPLED_WHOLLY_MAX: Final = 20_000
+_SAMPLED_TOP: Final = 1000
+_SAMPLE_STEP: Final = 100
 
 
 def content_of(payment: Transfer) -> bytes:
@@ -97,7 +99,7 @@ def _sampled_rows(source: LineSource, line_count: int, form: PaymentForm) -> Ite
                     if not set(form.required) <= set(header):
                         return
                     id_at = header.index("id") if "id" in header else None
-                elif len(row) == len(header) and (is_sampled(place, line_count) or _is_escaped(cell_at(row, id_at))):
+                elif len(row) == len(header) and (_is_sampled(place, line_count) or _is_escaped(cell_at(row, id_at))):
                     cells = zip(header, row, strict=True)
                     yield {name: cell for name, cell in cells if name in form.required or name in form.optional}
                 place += 1
@@ -106,3 +108,8 @@ def _sampled_rows(source: LineSource, line_count: int, form: PaymentForm) -> Ite
             if header:
                 continue
         return
+
+
+def _is_sampled(place: int, line_count: int) -> bool:
+    """Return whether a line gets the costly lookups. In a very long file, only the top and a few of each batch do."""
+    return line_count <= _SAMPLED_WHOLLY_MAX or place < _SAMPLED_TOP or place % _SAMPLE_STEP == 0

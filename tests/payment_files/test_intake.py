@@ -147,9 +147,7 @@ def test_ids_that_have_lost_their_zeros_pay_nobody_twice(office: Office) -> None
 
 @pytest.mark.parametrize(("paid", "saved"), [("0007777", "7777"), ("7777", "07777"), ("7777.0", "7777")])
 @pytest.mark.parametrize("is_retried", [False, True])
-def test_a_respelt_id_is_found_wherever_its_line_stands(office: Office, paid, saved, is_retried, monkeypatch) -> None:
-    monkeypatch.setattr("raftpay.payment_files.spool._SAMPLED_WHOLLY_MAX", 5)
-    monkeypatch.setattr("raftpay.payment_files.spool._SAMPLED_TOP", 5)
+def test_a_respelt_id_is_found_wherever_its_line_stands(office: Office, paid, saved, is_retried) -> None:
     if not is_retried:
         office.fund()
     office.pay(f"id,{HEADER}{paid},poor,bob,5,EUR,\n")

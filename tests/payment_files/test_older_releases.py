@@ -147,7 +147,7 @@ def test_a_reference_that_the_first_build_read_otherwise_does_not_hide_its_payme
 
 
 def test_a_late_batch_of_the_first_build_is_found_although_the_top_of_its_file_is_unpaid(office, monkeypatch):
-    monkeypatch.setattr("raftpay.payment_files.spool._SAMPLED_WHOLLY_MAX", 1000)
+    monkeypatch.setattr("raftpay.payment_files.first_build._SAMPLED_WHOLLY_MAX", 1000)
     payments = [Transfer("", "firm", "ann", 10**6 + 100 * number, currency="EUR") for number in range(1300)]
     ids = [first_build.id_of("salaries.csv", first_build.content_of(payment)) for payment in payments]
     office.apply(CreateTransfers([Transfer(ids[n], "firm", "ann", payments[n].amount) for n in range(1150, 1250)]))
@@ -158,8 +158,8 @@ def test_a_late_batch_of_the_first_build_is_found_although_the_top_of_its_file_i
 
 
 def test_one_id_that_the_first_build_paid_with_its_quotes_is_found_beyond_the_sample(office, monkeypatch):
-    monkeypatch.setattr("raftpay.payment_files.spool._SAMPLED_WHOLLY_MAX", 1)
-    monkeypatch.setattr("raftpay.payment_files.spool._SAMPLED_TOP", 1)
+    monkeypatch.setattr("raftpay.payment_files.first_build._SAMPLED_WHOLLY_MAX", 1)
+    monkeypatch.setattr("raftpay.payment_files.first_build._SAMPLED_TOP", 1)
     office.apply(CreateTransfers([Transfer('="03"', "firm", "cho", 400)]))
 
     assert office.pay(numbered("id", "a", "b", '="03"')) == 2
