@@ -192,7 +192,7 @@ def check_everything(nodes: Nodes, payers: Payers, customers: Customers, calls: 
 def check_followed(nodes: Nodes, standby: Nodes) -> None:
     def totals_of(cluster: Nodes) -> object:
         with Client(cluster.addresses, deadline_s=DEADLINE_S, read="local") as client:
-            return client.trial_balance()
+            return client.trial_balance().totals
 
     standby.wait(lambda: totals_of(standby) == totals_of(nodes) or None, DEADLINE_S, "the standby lags", pause_s=1)
 

@@ -119,6 +119,7 @@ def test_three_nodes_are_founded_grow_to_five_lose_their_majority_and_recover_in
         start(f"raftpay node run --name n{number}")
     run(f"raftpay node ready --name n5 {PATIENCE}")
     run(f"{quoted(applied, 'open')[0]} --yes {PATIENCE}")
+    run(f"raftpay admit --yes {PATIENCE}")
     assert "exists" in run("raftpay transfer a b 1.00 --id first")
     assert "created" in run("raftpay transfer a b 1.00 --id second")
 
