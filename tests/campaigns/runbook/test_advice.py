@@ -32,10 +32,12 @@ def test_asking_about_a_lost_order_does_not_use_up_its_id(site):
         assert "A recovery may have lost it" in advice
         assert "--repeat" in advice
     assert "The id is not spent" in said(f"{order} --repeat")
-    assert "Do not pay it in another way yet" in said("raftpay transfer alice ann 5.00 --id another")
+    another = "raftpay transfer alice ann 5.00 --id another"
+    assert "takes no new writes" in said(another)
+    run("raftpay admit --yes")
+    assert "Do not pay it in another way yet" in said(another)
     (reconcile,) = lines_of("Reconcile")
     run(f"{reconcile} --yes")
-    run("raftpay admit --yes")
 
     site.check_books()
 

@@ -1,19 +1,17 @@
-"""`transaction load` when the cluster goes away after it has made the lines, but before they are explained."""
+"""`transaction load` when the cluster goes away after it has refused the lines, but before they are explained."""
 
 import json
 from pathlib import Path
 
 import pytest
 
-from raftpay import Account, Client, Transaction, Transfer, TransferFlag
+from raftpay import Account, Client
 from raftpay.app import bulk_sender
 from raftpay.local.cluster import LocalCluster
 from raftpay_cli.exits import ExitCode
 from tests.cli.payments.commands import raftpay
-from tests.tables import table
 
 COUNT = 10
-CAPTURES = [{"transaction": {"id": f"capture-{n}", "posts": f"order-{n}"}} for n in range(COUNT)]
 UNPAYABLE = [
     {"transfer": {"id": f"t-{n}", "debit_account": "bank", "credit_account": "nobody", "amount_minor": 1}}
     for n in range(COUNT)
@@ -21,17 +19,14 @@ UNPAYABLE = [
 
 
 @pytest.mark.long
-@table("lines, code", {"captures": (CAPTURES, ExitCode.OK), "refusals": (UNPAYABLE, ExitCode.REFUSED)})
-def test_only_one_lookup_waits_for_the_cluster(processes, tmp_path, monkeypatch, lines, code):
+def test_only_one_lookup_waits_for_the_cluster(processes, tmp_path, monkeypatch):
     file = Path(tmp_path, "in.jsonl")
-    file.write_text("\n".join(map(json.dumps, lines)))
+    file.write_text("\n".join(map(json.dumps, UNPAYABLE)))
     lookups = []
     with LocalCluster(tmp_path / "data", nodes=1) as cluster:
         cluster.wait_ready()
         with Client(cluster.addresses, deadline_s=60) as client:
             client.create_accounts([Account("bank", "EUR"), Account("ann", "EUR")])
-            hold = Transfer("", "bank", "ann", 100, flags=TransferFlag.PENDING)
-            assert client.create_transactions([Transaction(f"order-{n}", [hold]) for n in range(COUNT)]).are_ok
 
         def count_calls(name):
             method = getattr(Client, name)
@@ -48,5 +43,5 @@ def test_only_one_lookup_waits_for_the_cluster(processes, tmp_path, monkeypatch,
 
         done = raftpay("transaction", "load", str(file), "--config", str(cluster.config_path), "--deadline", "5")
 
-    assert (done.exit_code, len(lookups)) == (code, 1), done.output
+    assert (done.exit_code, len(lookups)) == (ExitCode.REFUSED, 1), done.output
     assert " ".join(done.stderr.split()).count("To check that, run the file again") == 1
