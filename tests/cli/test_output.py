@@ -129,7 +129,6 @@ CHANGES = [
     "local kill n1",
     "node rebuild --name n1",
     "local start n1",
-    "backup key",
     "backup now --to file://{folder}",
     "backup expire --from file://{folder} --keep 1d",
     "down",
@@ -148,6 +147,7 @@ CHANGES = [
     "cert node n1 --config pay/cluster.toml",
     "cert client till --role payer --config pay/cluster.toml",
     "cert gateway g1 127.0.0.1 --config pay/cluster.toml",
+    "backup key",
 ]
 
 
