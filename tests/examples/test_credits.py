@@ -95,6 +95,18 @@ def test_a_grant_that_is_spent_while_it_expires_loses_only_its_rest(client, monk
     assert balances(client, "grant:acme:trial", "wallet:acme") == [0, 0]
 
 
+@pytest.mark.parametrize("waited_s", [0, 61], ids=["in time", "after the hold has expired"])
+def test_a_job_that_was_charged_is_not_sent_to_a_new_id(client, waited_s):
+    prepaid.book_event(client, TOP_UP)
+    assert prepaid.authorize(client, "acme", "a", 1, timeout_s=60)
+    client.advance(waited_s)
+    prepaid.charge(client, "acme", "a", 100)
+
+    run_job(client, "a", 100)
+
+    assert balances(client, "wallet:acme") == [900]
+
+
 def test_a_deadline_without_a_zone_is_refused(client):
     with pytest.raises(ValueError, match="with a zone"):
         prepaid.grant(client, "acme", "trial", 1, expires=FEBRUARY.replace(tzinfo=None))
