@@ -114,7 +114,8 @@ def authorize(client: Client, tenant: str, job: str, estimate: int, *, timeout_s
     """Reserve a job's estimated cost, and return whether it may start. After False, try again under a new job id."""
     expire_grants(client, tenant)
     outcome = client.hold(f"hold:{job}", f"wallet:{tenant}", "clearing", estimate, timeout_s=timeout_s)
-    if outcome.retry == "new_id":
+    has_ended = outcome.result.wire_name in ("pending_transfer_expired", "pending_transfer_already_voided")
+    if has_ended or outcome.retry == "new_id":
         # A job that was charged after its hold had expired keeps its id, or it would be charged again.
         return client.lookup_transactions([f"late:{job}"])[0] is not None
     return outcome.raise_for_refusal().is_ok

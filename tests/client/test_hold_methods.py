@@ -45,8 +45,8 @@ def test_a_forced_capture_exceeds_its_hold_and_a_forced_refund_a_limit(client, c
     ("steps", "waited_s", "result", "retry"),
     [
         pytest.param([], 0, "exists", None, id="open"),
-        pytest.param([], 60, "pending_transfer_expired", "new_id", id="expired"),
-        pytest.param([Transfer.void("v", "job")], 0, "pending_transfer_already_voided", "new_id", id="voided"),
+        pytest.param([], 60, "pending_transfer_expired", "look_first", id="expired"),
+        pytest.param([Transfer.void("v", "job")], 0, "pending_transfer_already_voided", "look_first", id="voided"),
         pytest.param([Transfer.capture("c", "job")], 60, "exists", None, id="captured"),
         pytest.param([Transfer.capture("c", "job", 1, keep_rest=True)], 60, "exists", None, id="partly captured"),
     ],
