@@ -27,14 +27,13 @@ from raftpay.relay import endpoints
 from raftpay_cli.command import DefaultCommandGroup
 from raftpay_cli.root import root
 from tests.conftest import own_cluster
-from tests.manual import ROOT, anchors, blocks, make_targets, prose
+from tests.manual import PAGES, ROOT, anchors, blocks, make_targets, prose
 from tests.payment_files.scripted_node import Fate, ScriptedNode
 from tools.reference.cli import ENVIRONMENT
 from tools.reference.pages import GENERATORS, generated
 
 cluster = own_cluster
 
-PAGES: Final = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
 SOURCES: Final = [
     *(path for folder in ("raftpay", "raftpay_lab", "cli", "bench") for path in (ROOT / folder).rglob("*.py")),
     *(path for path in (ROOT / "deploy").rglob("*") if path.is_file()),

@@ -26,7 +26,7 @@ def code(link: str, marker: str, *changes: tuple[str, str]) -> str:
     Each change is a text and what replaces it, such as `("URL", target)`.
     """
     text = section(link)
-    blocks = {textwrap.dedent(block) for _, block in BLOCK.findall(text) if marker in block}
+    blocks = {textwrap.dedent(block) for *_, block in BLOCK.findall(text) if marker in block}
     spans = {" ".join(span.split()) for span in re.findall(r"`([^`]+)`", BLOCK.sub("", text))}
     matches = blocks or {span for span in spans if marker in span}
     assert len(matches) == 1, f"{link} has {len(matches)} pieces of code with {marker!r}, and the test needs one"
