@@ -51,12 +51,16 @@ def prose(page: Path) -> str:
     return BLOCK.sub("", page.read_text())
 
 
+def anchor_of(heading: str) -> str:
+    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+
+
 @cache
 def anchors(page: Path) -> set[str]:
     """As GitHub makes them of the headings, and those that are written out."""
     written = set(re.findall(r'<a id="([\w-]+)">', prose(page)))
     headings = re.findall(r"^#+ (.*)$", prose(page), re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings} | written
+    return set(map(anchor_of, headings)) | written
 
 
 def make_targets() -> list[str]:

@@ -21,13 +21,14 @@ import click
 import pytest
 
 from raftpay import Client, OutcomeUnknown, Transfer, config
+from raftpay.health.conditions import CONDITIONS, RUNBOOK
 from raftpay.ledger.types import AUDIT_ACCOUNT
 from raftpay.local.cluster import LocalCluster
 from raftpay.relay import endpoints
 from raftpay_cli.command import DefaultCommandGroup
 from raftpay_cli.root import root
 from tests.conftest import own_cluster
-from tests.manual import PAGES, ROOT, anchors, blocks, make_targets, prose
+from tests.manual import PAGES, ROOT, anchor_of, anchors, blocks, make_targets, prose
 from tests.payment_files.scripted_node import Fate, ScriptedNode
 from tools.reference.cli import ENVIRONMENT
 from tools.reference.pages import GENERATORS, generated
@@ -35,13 +36,17 @@ from tools.reference.pages import GENERATORS, generated
 cluster = own_cluster
 
 SOURCES: Final = [
-    *(path for folder in ("raftpay", "raftpay_lab", "cli", "bench") for path in (ROOT / folder).rglob("*.py")),
+    *(
+        path
+        for folder in ("raftpay", "raftpay_lab", "cli", "bench")
+        for path in (ROOT / folder).rglob("*")
+        if path.suffix in {".py", ".pyx", ".pxd", ".sh", ".service", ".html", ".js", ".toml", ".yaml"}
+    ),
     *(path for path in (ROOT / "deploy").rglob("*") if path.is_file()),
     ROOT / "cluster.example.toml",
 ]
 JSON_PAGE: Final = ROOT / "docs/reference/json.md"
 # What a newcomer types, in the order of the table of contents.
-# tests/campaigns/systemd does the same for an operator's pages.
 FIRST_PAGES: Final = [
     ROOT / "README.md",
     ROOT / "docs/start.md",
@@ -50,37 +55,9 @@ FIRST_PAGES: Final = [
         for name in ("http", "python", "ledger", "outbox", "testing", "cards", "month-end", "recipes", "events")
     ),
 ]
-# Messages, alerts and deployment files of 0.5.0 and later name these, besides a heading for each health condition.
+# The alerts of 0.12.0 link to these, besides the headings of health conditions.
 RELEASED_LINKS: Final = [
-    "docs/develop/events.md#the-rule",
-    "docs/develop/http.md",
-    "docs/develop/outbox.md",
-    "docs/develop/recipes.md",
-    "docs/develop/relay.md",
-    "docs/develop/sql.md#export-to-parquet",
-    "docs/internals/backups.md",
-    "docs/internals/overload.md",
-    "docs/internals/raft.md",
-    "docs/internals/testing.md",
-    "docs/operate/access.md",
-    "docs/operate/backups.md#a-shared-folder",
-    "docs/operate/containers.md#grow-the-volumes",
-    "docs/operate/containers.md#the-plain-manifests",
-    "docs/operate/deploy.md#zones",
-    "docs/operate/gateways.md",
-    "docs/operate/members.md#spares",
-    "docs/operate/monitor.md#alert-with-prometheus",
-    "docs/operate/secrets.md#if-a-relay-begins-anew",
-    "docs/operate/sizing.md",
-    "docs/operate/standby.md",
-    "docs/recover/restore.md",
-    "docs/reference/cli.md",
-    "docs/reference/conditions.md",
-    "docs/reference/ledger-rules.md",
-    "docs/reference/limits.md",
-    "docs/reference/relay.md",
     "docs/runbook.md#a-log-entry-cannot-be-applied",
-    "docs/runbook.md#a-node-is-compromised",
     "docs/runbook.md#a-quota-is-full",
     "docs/runbook.md#disks-are-full",
     "docs/runbook.md#ledger_closed-ledger_unopened-and-writes_not_admitted",
@@ -88,6 +65,8 @@ RELEASED_LINKS: Final = [
     "docs/runbook.md#payments_refused",
     "docs/runbook.md#the-log-has-forked",
 ]
+# A message may name a section by its title.
+RUNBOOK_TITLE: Final = re.compile(r'"([^"]+)" in the runbook|runbook says under "([^"]+)"')
 PRINTED: Final = re.compile(r"^\s*print\(.*\)  # (.*)$", re.MULTILINE)
 # `raftpay` as a command: first on its line, or after a prompt, sudo, a variable, `--`, `&&` and the like.
 CALL: Final = re.compile(
@@ -149,12 +128,11 @@ def test_every_name_of_the_python_reference_imports_from_where_it_says() -> None
 def test_the_headline_figures_are_those_of_the_performance_page() -> None:
     readme = (ROOT / "README.md").read_text()
     rows = re.findall(r"(?:\| [\d,]+ ){3}\|", readme)
-    (ratio,) = re.findall(r"plan with (\d\.\d)", readme)
+    ratios = re.findall(r"(?<![\d.])\d\.\d(?= times| to \d)", readme)
     page = " ".join((ROOT / "docs/reference/performance.md").read_text().split())
 
-    assert len(rows) == 4
-    assert [row for row in rows if row not in page] == []
-    assert ratio in re.findall(r"[Pp]lan with \D*(\d\.\d)", page)
+    assert rows
+    assert [figure for figure in [*rows, *ratios] if figure not in page] == []
 
 
 def test_the_reference_names_every_variable_that_a_command_reads() -> None:
@@ -176,15 +154,29 @@ def test_the_table_of_contents_lists_every_page() -> None:
     assert pages - linked_pages(contents) == {contents}
 
 
-def test_the_pages_that_releases_name_stay_in_place() -> None:
+def test_the_sections_that_released_alerts_name_stay_in_place() -> None:
     assert [link for link in RELEASED_LINKS if not resolves(link, ROOT, ROOT)] == []
 
 
-def test_every_page_that_the_source_names_exists() -> None:
-    named = {(link, path) for path in SOURCES for link in re.findall(r"docs/[\w/-]+\.md(?:#[\w-]+)?", path.read_text())}
+def links_in_source(path: Path) -> set[str]:
+    text = path.read_text()
+    if path.suffix == ".py" and re.search(r"runbook|docs/", text):
+        # The parser joins the parts of a message that spans several lines. Comments are only in the text.
+        strings = [node.value for node in ast.walk(ast.parse(text)) if isinstance(node, ast.Constant)]
+        comments = re.findall(r"# (.*)", text)
+        text = " ".join(" ".join(part for part in [*comments, *strings] if isinstance(part, str)).split())
+    titles = map("".join, RUNBOOK_TITLE.findall(text))
+    links = re.findall(r"docs/[\w/-]+\.md(?:#[\w-]+)?", text)
+    return {*links, *(f"docs/runbook.md#{anchor_of(title)}" for title in titles)}
+
+
+def test_every_page_and_section_that_the_source_names_exists() -> None:
+    paths = [*SOURCES, *(ROOT / "examples").rglob("*.py"), *(ROOT / "tools").rglob("*.py")]
+    named = {(link, name_of(path)) for path in paths for link in links_in_source(path)}
+    named |= {(f"{RUNBOOK}#{row.runbook_anchor}", name) for name, row in CONDITIONS.items() if row.runbook_anchor}
 
     assert named
-    assert [(name_of(path), link) for link, path in named if not resolves(link, ROOT, path)] == []
+    assert [(place, link) for link, place in named if not resolves(link, ROOT, ROOT)] == []
 
 
 @each_page

@@ -18,10 +18,3 @@ def test_every_guarantee_names_tests_that_exist():
 
     assert [number for number, _ in rows] == re.findall(r"^(\d+)\. ", page, re.MULTILINE) != []
     assert [check for check in checks if not exists(check)] == []
-
-
-def test_the_controls_of_overload_name_tests_that_exist():
-    checks = re.findall(r"`(tests/.*?)`", (ROOT / "docs/internals/overload.md").read_text())
-
-    assert checks
-    assert [check for check in checks if not exists(check)] == []

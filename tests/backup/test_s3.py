@@ -3,7 +3,6 @@
 import itertools
 import json
 import os
-import re
 import subprocess
 import sys
 import threading
@@ -18,6 +17,7 @@ from raftpay.backup.stores.s3 import S3Requests
 from raftpay.backup.stores.store import ObjectStore, check_put_new, open_store
 from raftpay.errors import ConfigError, StorageError
 from tests.backup.s3_server import LISTENING, S3Server
+from tests.manual import block
 from tests.scripted_s3 import DEAD_ENDPOINT, ENVIRONMENT, Reply, Request, ScriptedS3, error, keep_s3_clients_local
 
 CALLS: dict[str, Callable[[ObjectStore], object]] = {
@@ -348,8 +348,7 @@ def test_a_wrong_variable_is_named(monkeypatch: pytest.MonkeyPatch, variable: st
 
 
 def test_the_printed_policy_lets_nodes_create_but_not_replace_or_delete() -> None:
-    page = Path(__file__).resolve().parents[2] / "docs/operate/backups.md"
-    (printed,) = re.findall(r"```json\n(.*?)```", page.read_text(), re.DOTALL)
+    printed = block("bucket-policy")
 
     conditions = {
         (statement["Effect"], role.rpartition("/")[2], action): statement.get("Condition")

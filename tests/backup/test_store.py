@@ -18,7 +18,7 @@ from raftpay.backup.stores.store import FolderStore, ObjectStore, abandoned_part
 from raftpay.backup.stores.threads import sequential_mode
 from raftpay.errors import ConfigError, StorageError
 from raftpay.storage.disk import RealDisk, RealFile
-from tests.campaigns.procedures.pages import code
+from tests.manual import block
 from tests.tables import case, raises_like, table
 
 SERVICE, OTHER, GROUP = 20001, 20002, 20000
@@ -534,7 +534,7 @@ def test_the_manuals_commands_let_nodes_with_different_uids_share_a_folder(proce
         FolderStore(shared).put_new("log/1/before", b"old")
 
     changes = ("pay-backup", str(GROUP)), ("/mnt/backup/raftpay", str(shared))
-    subprocess.run(["sh", "-ec", code("operate/backups.md#a-shared-folder", "chgrp", *changes)], check=True)
+    subprocess.run(["sh", "-ec", block("share-backup-folder", *changes)], check=True)
 
     with acting_as(OTHER, GROUP):
         assert FolderStore(shared).get("log/1/before") == b"old"

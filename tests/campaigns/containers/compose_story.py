@@ -6,8 +6,9 @@ import shutil
 
 from raftpay import __version__
 from tests.campaigns.containers.lab import FOLDER
-from tests.campaigns.containers.page import block, shell
+from tests.campaigns.containers.page import shell
 from tests.campaigns.containers.shop import Shop
+from tests.manual import block
 
 USER = 1234
 HOME = FOLDER / "home"
@@ -24,13 +25,13 @@ def main():
     HOME.mkdir()
     os.chown(HOME, USER, USER)
 
-    without_folder = block("--compose", ("mkdir -p backup\n", ""))
+    without_folder = block("compose-install", ("mkdir -p backup\n", ""))
     assert f"does not exist: {HOME}/backup" in sh(without_folder, HOME, code=1)
     assert not (HOME / "backup").exists()
     sh("docker compose down")
     shutil.rmtree(SITE)
 
-    assert "granted the tokens of shop, relay" in sh(block("--compose"), HOME)
+    assert "granted the tokens of shop, relay" in sh(block("compose-install"), HOME)
     assert sh("docker compose ps --format '{{.Health}}'").split() == ["healthy"] * 6
     shop = Shop(["https://localhost:7300", "https://localhost:7301"], SITE)
     with shop.during("the leader is killed"):

@@ -14,8 +14,9 @@ from raftpay.wire.limits import raise_file_limit
 from raftpay_lab.bench.accounts import account_id
 from raftpay_lab.drills.load import run_load
 from tests.campaigns.containers.lab import FOLDER, OWNER, grant_namespace, report
-from tests.campaigns.containers.page import block, shell, wait_until
+from tests.campaigns.containers.page import shell, wait_until
 from tests.campaigns.containers.shop import Shop
+from tests.manual import block
 from tests.releases.table import LAST, unpack
 
 SITE = FOLDER / "pay"
@@ -49,8 +50,8 @@ def upgrade_only_the_image():
 
 
 def update_files():
-    sh(block("--update .\nkubectl"))
-    sh(block("--separate-secrets"))
+    sh(block("kubernetes-upgrade"))
+    sh(block("kubernetes-separate-secrets"))
     sh("git checkout-index --all --prefix=../clone/; cd ../clone; kubectl apply -k .")
     sh("kubectl -n pay rollout status deployment --timeout=10m")
 

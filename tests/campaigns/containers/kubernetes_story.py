@@ -15,8 +15,9 @@ from raftpay_cli.exits import ExitCode
 from tests.campaigns.containers import restores
 from tests.campaigns.containers.aws import Aws
 from tests.campaigns.containers.lab import FOLDER, OWNER, ZONES, grant_namespace, report
-from tests.campaigns.containers.page import block, shell, wait_until
+from tests.campaigns.containers.page import shell, wait_until
 from tests.campaigns.containers.shop import Shop
+from tests.manual import block
 from tests.releases.table import LAST
 
 SITE = FOLDER / "pay"
@@ -66,7 +67,7 @@ def settle():
 def install(aws):
     (FOLDER / "aws.env").write_text(aws.variables)
     image = (f"raftpay:{__version__}", f"raftpay:{LAST_VERSION}")
-    said = shell(FOLDER, block("--kubernetes", image, ("kubectl create namespace pay", grant_namespace("pay"))))
+    said = shell(FOLDER, block("kubernetes-install", image, ("kubectl create namespace pay", grant_namespace("pay"))))
     sh("kubectl -n pay auth can-i get podtemplates", code=1)
     assert "granted the tokens of shop, relay" in said
     assert not (SITE / "first-tokens.toml").exists()
@@ -76,8 +77,8 @@ def install(aws):
 
 
 def run_commands():
-    sh(block("first-test"))
-    sh(block("access add billing"))
+    sh(block("kubernetes-first-backup-test"))
+    sh(block("kubernetes-run-a-command"))
     assert (SITE / "tls/billing.token").stat().st_mode & 0o077 == 0
     for text in ("first", "second"):
         sh(f"./raftpay.sh exec sh -c 'echo {text} > tls/note'")
@@ -95,10 +96,10 @@ def run_commands():
 def upgrade():
     """It changes a setting and a manifest too."""
     file = SITE / "kustomization.yaml"
-    file.write_text(file.read_text().replace(LAST_VERSION, __version__) + block("requests/memory"))
+    file.write_text(file.read_text().replace(LAST_VERSION, __version__) + block("kubernetes-memory-request"))
     sh("printf '[limits]\\nconnections_max = 777\\n' >> cluster.toml")
     assert LAST_VERSION in sh("kubectl -n pay exec raftpay-n1-0 -- raftpay --version")
-    sh(block("--update .\nkubectl"))
+    sh(block("kubernetes-upgrade"))
     for node in config().nodes:
         said = sh(f"kubectl -n pay exec raftpay-{node}-0 -- sh -c 'raftpay --version; grep 777 cluster.toml'")
         assert f"{__version__} (ledger: compiled)" in said
@@ -111,7 +112,7 @@ def delete_leader():
 
 def drain(machine):
     """No machine is left for a pod to move to, so a drain that waits for one gives its machine back for a while."""
-    command, uncordon = block("kubectl drain", ("MACHINE", machine), ("kubectl", OWNER)).splitlines()
+    command, uncordon = block("kubernetes-drain", ("MACHINE", machine), ("kubectl", OWNER)).splitlines()
     sh(f"until {command} --timeout=30s; do {uncordon}; sleep 5; done; {uncordon}")
 
 
@@ -164,7 +165,7 @@ def renew_certificates():
         for pod in pods(app)
     ]
     before = (SITE / "tls/node-n1.crt").read_text()
-    sh(block("raftpay cert node"))
+    sh(block("kubernetes-renew-certificates"))
     assert (len(checks), (SITE / "tls/node-n1.crt").read_text() != before) == (7, True)
     wait_until(lambda: all(check() for check in checks), "the same pods serve the new certificates")
 
@@ -175,7 +176,7 @@ def separate_secrets():
         return {json.dumps(one["data"], sort_keys=True) for one in items}
 
     before = secrets()
-    sh(block("--separate-secrets"))
+    sh(block("kubernetes-separate-secrets"))
     assert secrets() == before
     sh("git checkout-index --all --prefix=../clone/; cd ../clone; kubectl apply -k .")
 
@@ -186,7 +187,7 @@ def volume_sizes():
 
 def grow_volumes():
     before = pod_ids()
-    sh(block("--cascade=orphan"))
+    sh(block("kubernetes-grow-volumes"))
     sh("kubectl -n pay wait statefulset --all --for=jsonpath={.status.readyReplicas}=1 --timeout=10m")
     assert pod_ids() == before
     assert sh("kubectl -n pay get cronjob raftpay-verify -o jsonpath={..requests.storage}") == "200Gi"
@@ -213,7 +214,7 @@ def check_pod_with_volume():
 
 
 def rebuild_node():
-    stop, rebuild, *start = block("node rebuild --name n3").splitlines()
+    stop, rebuild, *start = block("kubernetes-rebuild-node").splitlines()
     assert "moved to /var/lib/raftpay/data-n3.aside" in sh(f"{stop}\n{rebuild}")
     check_pod_with_volume()
     # A stopped node stays stopped, and counts against the budget.
@@ -224,7 +225,7 @@ def rebuild_node():
 
 
 def lose_volume():
-    sh(block("delete pvc"))
+    sh(block("kubernetes-replace-volume"))
     assert "aside" not in sh("kubectl -n pay exec raftpay-n3-0 -- ls")
     assert volume_sizes() == ["200Gi"] * 5
 
@@ -256,10 +257,10 @@ def replace_node():
     file = SITE / "kubernetes/site.json"
     file.write_text(file.read_text().replace('"zone_labels": {', '"zone_labels": {"annex": "room=annex",'))
     secrets_first = ("kubectl apply", "./raftpay.sh secrets; kubectl apply")
-    sh(block("member replace", ("--with n6", "--with n6 --zone annex"), secrets_first))
+    sh(block("kubernetes-replace-node", ("--with n6", "--with n6 --zone annex"), secrets_first))
     assert sh("kubectl -n pay get pod raftpay-n6-0 -o jsonpath={.spec.nodeSelector.room}") == "annex"
     wait_until(lambda: survey().member_addresses.keys() == {"n1", "n3", "n4", "n5", "n6"}, "the old node is removed")
-    sh(block("delete statefulset/"))
+    sh(block("kubernetes-delete-old-node"))
 
 
 def main():

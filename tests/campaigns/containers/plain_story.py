@@ -10,9 +10,10 @@ from raftpay import __version__
 from tests.campaigns.containers import renewals, restores
 from tests.campaigns.containers.aws import Aws
 from tests.campaigns.containers.lab import FOLDER, OWNER, grant_namespace
-from tests.campaigns.containers.page import block, row, shell
+from tests.campaigns.containers.page import shell
 from tests.campaigns.containers.shop import Shop
 from tests.campaigns.systemd.debian import ROOT
+from tests.manual import block
 
 PLAIN = FOLDER / "pay"
 GENERATED = FOLDER / "generated"
@@ -34,8 +35,8 @@ def install_plain_manifests():
     shell(FOLDER, grant_namespace("default"))
     shutil.copytree(ROOT / "deploy", FOLDER / "deploy")
     more = f"--gateway edge=raftpay-gateway.default.svc --relay edge {APPLICATION}"
-    create = block("kubectl create configmap", ("--cluster pay", f"--cluster pay {more}"))
-    assert "granted the tokens of shop, relay" in shell(FOLDER, create + block("tar c cluster.toml"))
+    create = block("plain-install", ("--cluster pay", f"--cluster pay {more}"))
+    assert "granted the tokens of shop, relay" in shell(FOLDER, create + block("plain-bootstrap"))
     shell(PLAIN / "edge/gateway", command_in_head("kubernetes-gateway.yaml").replace(" gateway.", " tls."))
     shell(PLAIN / "edge/relay", command_in_head("kubernetes-relay.yaml"))
     in_plain("kubectl apply -f ../deploy/kubernetes-gateway.yaml -f ../deploy/kubernetes-relay.yaml")
@@ -43,7 +44,7 @@ def install_plain_manifests():
 
 
 def administer(command):
-    return in_plain(block("tar c cluster.toml", ("raftpay found", f"raftpay {command}")))
+    return in_plain(block("plain-bootstrap", ("raftpay found", f"raftpay {command}")))
 
 
 def wait_for_pod(name):
@@ -51,14 +52,12 @@ def wait_for_pod(name):
 
 
 def set_up_backups(aws):
-    add_key, add_variables, _, _, key_setting = row("[Set up backups]")
-    (as_update,) = row("Update the Secret")
     (PLAIN / "aws.env").write_text(env_file(aws.new_keys()))
-    in_plain(f"raftpay backup key; {add_key}; {add_variables}")
+    in_plain(block("make-backup-keys") + block("plain-backup-secrets"))
     with (PLAIN / "cluster.toml").open("a") as file:
-        file.write(f'\n[backup]\ntarget = "{BUCKET}"\n{key_setting}\n')
-    in_plain(f"kubectl create configmap raftpay --from-file=cluster.toml {as_update}")
-    restart = block("kubectl delete pod raftpay-2")
+        file.write("\n" + block("plain-backup-settings", ("s3://pay-backup/pay", BUCKET)))
+    in_plain(block("plain-update-cluster-file"))
+    restart = block("plain-restart-pod")
     for turn in range(len(PODS)):
         names = dict(zip(PODS, PODS[turn:] + PODS[:turn], strict=True))
         in_plain(re.sub(r"raftpay-\d", lambda pod, names=names: names[pod[0]], restart))
@@ -67,17 +66,16 @@ def set_up_backups(aws):
 
 
 def replace_disk():
-    _, delete_claim, delete_pod = row("Replace a damaged disk")
     volume = "kubectl get pvc data-raftpay-2 -o jsonpath={.spec.volumeName}"
     old_volume = in_plain(volume)
-    in_plain(f"{delete_claim}; {delete_pod}")
+    in_plain(block("plain-replace-disk"))
     wait_for_pod("raftpay-2")
     assert in_plain(volume) != old_volume
 
 
 def move_into_a_generated_site(shop, aws):
     """No payment is lost, so the shop repeats none."""
-    stop_gateways, stop_the_rest = row("Restore")
+    stop_gateways, stop_the_rest = block("plain-stop").splitlines()
     in_plain(f"{stop_gateways}; kubectl wait --for=delete --timeout=10m pod -l app=raftpay-gateway")
     in_plain(stop_the_rest)
     (FOLDER / "aws.env").write_text(env_file(aws.new_keys()))
@@ -85,7 +83,7 @@ def move_into_a_generated_site(shop, aws):
     nodes = f"--node n1 --node n2 --node n3 {zones} --gateway n1 --relay n3"
     options = f"--folder {GENERATED} --backup {BUCKET} --backup-env aws.env {nodes} {APPLICATION}"
     shell(FOLDER, f"raftpay init --cluster pay --kubernetes --image raftpay:{__version__} {options}")
-    shell(GENERATED, block("../old/backup.key", ("../old", "../pay")))
+    shell(GENERATED, block("kubernetes-copy-old-keys", ("../old", "../pay")))
     shell(GENERATED, f"{grant_namespace('pay')}; kubectl apply -k .")
     restores.restore_all_nodes(GENERATED)
     restores.finish_a_planned_move(GENERATED)
@@ -109,7 +107,7 @@ def cluster_that_moves():
     with shop.during("the CAs and the bucket's credentials are replaced"):
         credentials = renewals.replace_cas_and_credentials(GENERATED, aws)
     with shop.during("a relay's file is changed in a site that is applied from git"):
-        shell(GENERATED, block("--separate-secrets"))
+        shell(GENERATED, block("kubernetes-separate-secrets"))
         renewals.change_relay_from_git(GENERATED)
     shop.check_events()
     with shop.during("one disk is recovered, and another is reconciled"):
@@ -143,13 +141,13 @@ def site_with_a_shared_folder():
     sh(f"{grant_namespace('small')}; {OWNER} -n small create -f - <<< '{shared_volume('shared')}'")
     sh(f"{OWNER} -n small create quota memory --hard=limits.memory=1Ti")
     with (FOLDER / "small/kustomization.yaml").open("a") as file:
-        file.write(block("resources/limits"))
+        file.write(block("kubernetes-memory-limits"))
     sh("kubectl apply -k .; ./raftpay.sh found --deadline 600")
     sh(f"{OWNER} -n small create -f - <<< '{shared_volume('second')}'")
     renewals.change_backup_keys(FOLDER / "small", "small", claim="second")
-    sh(block("first-test", ("-n pay", "-n small")))
+    sh(block("kubernetes-first-backup-test", ("-n pay", "-n small")))
     # A node that was replaced while it ran must not count for the disruption budget.
-    sh(block("member replace", ("n2", "a")))
+    sh(block("kubernetes-replace-node", ("n2", "a")))
     sh("kubectl -n small wait --for=condition=Ready=false --timeout=2m pod/raftpay-a-0")
 
 

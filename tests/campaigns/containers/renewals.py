@@ -5,8 +5,8 @@ import re
 from functools import partial
 
 from raftpay.config import load
-from tests.campaigns.containers.page import PAGE, SECRETS_PAGE, block, row, shell, wait_until
-from tests.manual import ROOT
+from tests.campaigns.containers.page import shell, wait_until
+from tests.manual import block
 
 
 def _through_script(commands):
@@ -15,15 +15,11 @@ def _through_script(commands):
 
 def renew_relay_token(site):
     sh = partial(shell, site)
-
-    def step(marker):
-        return _through_script(block(marker, page=SECRETS_PAGE))
-
-    sh(step("access add relay-2"))
-    sh(step("cp tls/relay-2.token"))
-    sh("\n".join(row("a relay's files", SECRETS_PAGE)))
+    sh(_through_script(block("add-relay-token")))
+    sh(_through_script(block("copy-relay-token")))
+    sh(block("kubernetes-install-relay-files"))
     assert "beginning anew" not in sh("kubectl -n pay logs -l app=raftpay-relay --tail=-1")
-    revoke, show_status = step("access remove relay").splitlines()
+    revoke, show_status = _through_script(block("revoke-relay-token")).splitlines()
     sh(revoke)
 
     def uses_new_token():
@@ -36,8 +32,8 @@ def renew_relay_token(site):
 def change_relay_from_git(site):
     """The Secret keeps its name then, so only the page's command makes the relay read its file again."""
     sh = partial(shell, site)
-    (roll,) = re.findall(r"also run `(kubectl .* rollout restart .*)`", PAGE.read_text())
-    apply, wait_for_relays = row("a relay's files", SECRETS_PAGE)
+    roll = block("kubernetes-restart-relays").strip()
+    apply, wait_for_relays = block("kubernetes-install-relay-files").splitlines()
     with (site / "n3/relay/relay.toml").open("a") as file:
         file.write('[webhook.second]\nurl = "https://shop.example"\nsecret_file = "webhook.secret"\nafter = "end"\n')
 
@@ -50,8 +46,8 @@ def change_relay_from_git(site):
 def replace_cas_and_credentials(site, aws):
     """New credentials need the same commands as a step with the CAs, so they go with the first. Returns them."""
     sh = partial(shell, site)
-    install = block("rollout restart deployment\n")
-    assert all(command in install for command in row("`backup.env`", SECRETS_PAGE))
+    install = block("kubernetes-install-cas")
+    assert all(command in install for command in block("kubernetes-install-credentials").splitlines())
     old_ca = (site / "tls/nodes-ca.crt").read_text()
     credentials = aws.new_keys()
     session = credentials["AWS_SESSION_TOKEN"]
@@ -72,21 +68,20 @@ def replace_cas_and_credentials(site, aws):
 def change_backup_keys(site, namespace, *, claim):
     """The new target is a folder, on the volume of this claim."""
     sh = partial(shell, site)
-    runbook = ROOT / "docs/runbook.md"
     old_target = load(site / "cluster.toml").backup.target
     target = f"file:///mnt/{claim}"
-    sh(block("raftpay backup key", page=runbook))
+    sh(block("make-new-backup-keys"))
     sh(f"sed -i 's|{old_target}|{target}|' cluster.toml")
     sh(f"""sed -i 's|"backup_claim": "[a-z]*"|"backup_claim": "{claim}"|' kubernetes/site.json""")
-    update, apply, move_follower, move_others = row("the backup's keys and target", SECRETS_PAGE)
+    update, apply, move_follower = block("kubernetes-move-first-follower").splitlines()
     sh(f"{update}; {apply}")
 
     leader = json.loads(sh("./raftpay.sh status --json || [ $? = 1 ]"))["leader"]
     follower = next(node.name for node in load(site / "cluster.toml").nodes.values() if node.name != leader)
     sh(move_follower.replace("-n pay", f"-n {namespace}").replace("n3", follower))
-    verify = _through_script(block("backup verify --from URL", ("URL", target), page=runbook)).strip()
+    verify = _through_script(block("verify-new-backup", ("URL", target))).strip()
     sh(f"timeout 600 sh -c 'until {verify}; do sleep 1; done'")
-    sh(move_others)
+    sh(block("kubernetes-move-other-nodes"))
 
     for node in load(site / "cluster.toml").nodes:
         files = sh(f"kubectl -n {namespace} exec raftpay-{node}-0 -- cat cluster.toml backup.key")

@@ -6,7 +6,8 @@ import re
 
 from raftpay.config import load
 from raftpay_cli.exits import ExitCode
-from tests.campaigns.containers.page import block, shell, wait_until
+from tests.campaigns.containers.page import shell, wait_until
+from tests.manual import block
 
 _READ_TICKET = """
     until ticket=$(grep -soP 'can begin now, with --join \\K.*' $logs/n1); do
@@ -20,16 +21,12 @@ def _nodes(site):
     return list(load(site / "cluster.toml").nodes)
 
 
-def _for_all_nodes(site, marker):
-    return block(marker, ("n1 n2 n3 n4 n5", " ".join(_nodes(site))))
-
-
 def restore_all_nodes(site):
     """Returns what they have restored."""
     nodes = _nodes(site)
-    shell(site, _for_all_nodes(site, "--name $node --force"))
-    first = block("restore_on n1", ("--from", "--json --from"))
-    others = block("TICKET", ("TICKET", "$ticket"), ("n2 n3 n4 n5", " ".join(nodes[1:])))
+    shell(site, block("kubernetes-move-data-aside", ("n1 n2 n3 n4 n5", " ".join(nodes))))
+    first = block("kubernetes-restore-first-node", ("--from", "--json --from"))
+    others = block("kubernetes-restore-other-nodes", ("TICKET", "$ticket"), ("n2 n3 n4 n5", " ".join(nodes[1:])))
     shell(site, first + _READ_TICKET + others)
     (folder,) = site.glob("restore-*")
     logs = [(folder / node).read_text() for node in nodes]
@@ -39,12 +36,12 @@ def restore_all_nodes(site):
 
 def _open_and_admit():
     """Both commands ask at a terminal."""
-    return [f"{command} --yes" for command in block("./raftpay.sh admit").splitlines()]
+    return [f"{command} --yes" for command in block("kubernetes-open-and-admit").splitlines()]
 
 
 def start_and_open(site):
     open_ledger, _ = _open_and_admit()
-    shell(site, block("./raftpay.sh access list") + open_ledger)
+    shell(site, block("kubernetes-start-restored-nodes") + open_ledger)
 
 
 def admit(site):
@@ -57,16 +54,18 @@ def resume_relays(site):
         (endpoint,) = json.loads(shell(site, "./raftpay.sh relay status --json || [ $? = 1 ]"))["endpoints"]
         return endpoint["state"] == "stopped" and endpoint["event"]
 
-    shell(site, block("relay skip", ("CURSOR", wait_until(stopping_event, "the relays have noticed the loss"))))
+    shell(
+        site, block("kubernetes-relay-skip", ("CURSOR", wait_until(stopping_event, "the relays have noticed the loss")))
+    )
 
 
 def finish_a_planned_move(site):
     open_ledger, admit_writes = _open_and_admit()
-    shell(site, block("./raftpay.sh access list"))
+    shell(site, block("kubernetes-start-restored-nodes"))
     old_id = re.search(r"--replace (\w+)", shell(site, open_ledger, code=ExitCode.REFUSED))[1]
     shell(site, f"{open_ledger} --replace {old_id}; {admit_writes}")
     resume_relays(site)
-    shell(site, block("--waive ID", ("ID", f"{old_id} --yes")))
+    shell(site, block("kubernetes-waive-loss", ("ID", f"{old_id} --yes")))
 
 
 def recover_and_reconcile(site, shop, aws, credentials):
@@ -77,11 +76,12 @@ def recover_and_reconcile(site, shop, aws, credentials):
     shell(site, "kubectl -n pay wait --for=delete --timeout=10m pod/raftpay-n3-0")
     shop.wait_for_payments(5)
     on_my_machine = os.environ | credentials
-    shell(site, block("recover plan"), env=on_my_machine)
+    shell(site, block("kubernetes-recover-plan"), env=on_my_machine)
     aws.refused = ()
-    said = shell(site, _for_all_nodes(site, "recover apply"), env=on_my_machine)
+    apply = block("kubernetes-recover-apply", ("n1 n2 n3 n4 n5", " ".join(_nodes(site))))
+    said = shell(site, apply, env=on_my_machine)
     start_and_open(site)
     (old,) = re.findall(r"moved to (/var/lib/raftpay/data-n1\.aside[\w-]*)", said)
-    reconciled = shell(site, block("reconcile --old", ("OLD", f"{old} --yes")))
+    reconciled = shell(site, block("kubernetes-reconcile", ("OLD", f"{old} --yes")))
     assert re.search(r"Brought back [1-9]", reconciled), reconciled
     admit(site)

@@ -11,11 +11,9 @@ from raftpay import Account, Client, Transfer
 from raftpay.config import load
 from tests import waiting
 from tests.campaigns.procedures.machines import Machines, Outcome
-from tests.campaigns.procedures.pages import code
 from tests.campaigns.procedures.systemd import DEADLINE_S, Unit
 from tests.campaigns.runbook.deployment import SETTINGS
-
-CHANGE_A_FILE = "operate/deploy.md#change-a-key-or-another-file-on-the-hosts"
+from tests.manual import block
 
 wait_until = partial(waiting.wait_until, deadline_s=DEADLINE_S, pause_s=0.5)
 
@@ -101,17 +99,17 @@ class Site:
 
     def install(self, *nodes: str):
         """Follow "Install the hosts"."""
-        script = for_hosts_of(nodes, code("operate/deploy.md#install-the-hosts", "install.sh dist"))
+        script = for_hosts_of(nodes, block("install-hosts"))
         self.run(script.replace("pay/", f"{self.folder.name}/"), on=self.machines.operator)
 
     def wait_until_ready(self, *nodes: str):
         for node in nodes or self.nodes:
-            self.run(code("operate/members.md#restart-a-node", "node ready", ("n1", node), ("600", str(DEADLINE_S))))
+            self.run(block("wait-for-node", ("n1", node), ("600", str(DEADLINE_S))))
 
     def restart(self, *nodes: str):
         """Follow "Restart a node" for each of these nodes in turn, or for all."""
         for node in nodes or self.nodes:
-            self.run(code("operate/members.md#restart-a-node", "systemctl restart", ("n1", node)), on=host_of(node))
+            self.run(block("restart-node", ("n1", node)), on=host_of(node))
             self.wait_until_ready(node)
 
     def edit(self, old: str, new: str):
@@ -124,7 +122,7 @@ class Site:
 
     def copy_cluster_file(self, *nodes: str):
         """Follow the step of "Change the cluster file" that brings the operator's file to these nodes, or to all."""
-        script = code("operate/deploy.md#change-the-cluster-file", "scp cluster.toml")
+        script = block("copy-cluster-file")
         self.run(for_hosts_of(nodes or self.nodes, script))
 
     def change_cluster_file(self, old: str, new: str):
@@ -135,13 +133,13 @@ class Site:
 
     def copy_node_file(self, name: str, *nodes: str):
         """Bring a file of the operator's folder, such as backup.key, to these nodes or to all. It restarts none."""
-        script = code(CHANGE_A_FILE, "backup.key /var/lib/raftpay", ("backup.key", name))
+        script = block("copy-node-file", ("backup.key", name))
         self.run(for_hosts_of(nodes or self.nodes, script))
 
     def install_service_file(self, folder: str, service: str, name: str):
         """Install a file of a gateway or relay from a host's folder, such as n1, and restart that service."""
         changes = ("host1", host_of(folder)), ("n1/", f"{folder}/"), ("gateway", service), ("options", name)
-        self.run(code(CHANGE_A_FILE, "gateway/options", *changes))
+        self.run(block("install-service-file", *changes))
 
     def check_copies(self):
         """Each member's folder and host has the operator's cluster file."""
@@ -173,15 +171,14 @@ def bootstrap(site: Site, settings: str = "") -> Site:
 
 def add_standby(primary: Site, options: str = "") -> Site:
     """Follow steps 1 to 4 of "Set it up" in standby.md, with `options` in place of the page's gateway and relay."""
-    link = "operate/standby.md#set-it-up"
     target = load(primary.folder / "cluster.toml").backup.target
     standby = Site(primary.machines, "pay-standby", ["s1", "s2", "s3"])
     standby.paid = primary.paid
     home = primary.machines.operator
     primary.wait_for_backup()
-    primary.run(code(link, "raftpay init").partition("--gateway")[0] + options, on=home)
-    primary.run(code(link, "raftpay restore", ("s3://pay-backup/pay", target)), on=home)
+    primary.run(block("init-standby").partition("--gateway")[0] + options, on=home)
+    primary.run(block("fill-standby", ("s3://pay-backup/pay", target)), on=home)
     standby.run("for s in s1 s2 s3; do mv data-$s $s; done")
     standby.install(*standby.nodes)
-    standby.wait_for_success(code(link, "raftpay standby status"), on=home)
+    standby.wait_for_success(block("standby-status"), on=home)
     return standby

@@ -6,10 +6,7 @@ import re
 from raftpay.admin.site import address_options
 from raftpay.config import load
 from tests.campaigns.procedures.deployment import Site, host_of, wait_until
-from tests.campaigns.procedures.pages import check_says, code
-
-REPLACE = "operate/members.md#replace-a-machine"
-MOVE = "operate/gateways.md#move-a-gateway-or-relay"
+from tests.manual import block
 
 
 def listed_members(site: Site) -> list[str]:
@@ -18,8 +15,7 @@ def listed_members(site: Site) -> list[str]:
 
 def finish_replacing_n2(site: Site):
     """Steps 2 to 4 of "Replace a machine", for a host that also ran a gateway and a relay."""
-    check_says(REPLACE, "gateways.md#move-a-gateway-or-relay")
-    site.run(code(MOVE, "mv n2/gateway"))
+    site.run(block("move-gateway-and-relay"))
     site.install("n6")
     wait_until(lambda: "n2" not in listed_members(site), "the cluster has removed n2")
     site.nodes[site.nodes.index("n2")] = "n6"
@@ -27,7 +23,6 @@ def finish_replacing_n2(site: Site):
 
 def announce_members(site: Site):
     """Steps 1 and 2 of "Announce the members"."""
-    check_says("operate/members.md#announce-the-members", "Copy your `cluster.toml` to every host", "file `options`")
     site.copy_cluster_file()
     site.check_copies()
     addresses = address_options(load(site.folder / "cluster.toml").client_addresses)
@@ -39,9 +34,8 @@ def announce_members(site: Site):
 
 def remove_member(site: Site, node: str) -> str:
     """Steps 1 and 2 of removing a node. Returns what the command has said."""
-    link = "operate/members.md#add-or-remove-a-node"
-    said = site.run(code(link, "member remove n5", ("n5", node))).text
-    site.run(code(link, "systemctl disable", ("n5", node)), on=host_of(node))
+    said = site.run(block("remove-member", ("n5", node))).text
+    site.run(block("disable-removed-node", ("n5", node)), on=host_of(node))
     site.nodes.remove(node)
     return said
 

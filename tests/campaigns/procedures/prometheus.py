@@ -8,11 +8,9 @@ from contextlib import suppress
 from urllib.parse import urlencode
 
 from raftpay.local.ports import free_ports
-from tests.campaigns.procedures.pages import code
-from tests.manual import ROOT
+from tests.manual import ROOT, block
 from tests.server.monitoring_port import get
 
-ALERT = "operate/monitor.md#alert-with-prometheus"
 ALERTS = ROOT / "deploy/alerts.yaml"
 
 
@@ -23,12 +21,12 @@ class Prometheus:
         self._folder = site.machines.folder / "prometheus"
         self._folder.mkdir()
         (self._port,) = free_ports(1)
-        site.run(code(ALERT, "access add prometheus"))
+        site.run(block("add-prometheus-token"))
         shutil.copy(site.folder / "prometheus.token", self._folder)
         shutil.copy(site.folder / "tls/gateways-ca.crt", self._folder)
         shutil.copy(alerts, self._folder / "alerts.yaml")
         self._config = self._folder / "prometheus.yml"
-        self._config.write_text(site.machines.translate(code(ALERT, "scrape_configs", *changes.items())))
+        self._config.write_text(site.machines.translate(block("prometheus-config", *changes.items())))
         command = [ROOT / ".venv/programs/bin/prometheus", f"--web.listen-address=127.0.0.1:{self._port}"]
         self._process = subprocess.Popen([*command, "--config.file=prometheus.yml"], cwd=self._folder)
 
@@ -43,9 +41,9 @@ class Prometheus:
         self._config.write_text(text)
         self._process.send_signal(signal.SIGHUP)
 
-    def load_alerts(self, alerts):
-        shutil.copy(alerts, self._folder / "alerts.yaml")
-        self._process.send_signal(signal.SIGHUP)
+    def load_new_alerts(self):
+        changes = ("RULE_FILE", str(self._folder / "alerts.yaml")), ("PROMETHEUS_PID", str(self._process.pid))
+        subprocess.run(["sh", "-ec", block("load-alerts", *changes)], cwd=ROOT, check=True)
 
     def ask(self, path):
         with suppress(ConnectionError):

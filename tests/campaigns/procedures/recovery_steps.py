@@ -5,9 +5,8 @@ import signal
 from pathlib import Path
 
 from tests.campaigns.procedures.deployment import Site, host_of, wait_until
-from tests.campaigns.procedures.pages import check_says, code
+from tests.manual import block
 
-STOP_THE_OLD_CLUSTER = "recover/restore.md#stop-the-old-cluster"
 UNFINISHED = {"loss_open", "writes_not_admitted", "cannot_back_up", "backup_stalled", "backup_not_synchronous"}
 SYNCHRONOUS_LINE = "synchronous = true\n"
 
@@ -41,31 +40,30 @@ def is_synchronous(site: Site) -> bool:
 
 def begin_synchronous_mode(primary: Site, *others: Site):
     """Follow "Lose no payment" for clusters that have a lease already."""
-    assert SYNCHRONOUS_LINE in code("operate/leases.md#lose-no-payment", "[backup]")
+    assert SYNCHRONOUS_LINE in block("synchronous-settings")
     for site in (primary, *others):
         site.change_cluster_file("[backup]\n", f"[backup]\n{SYNCHRONOUS_LINE}")
     wait_until(lambda: is_synchronous(primary), "the backup is synchronous")
 
 
 def end_synchronous_mode(primary: Site):
-    link = "operate/leases.md#end-the-synchronous-mode"
-    check_says(link, "remove `synchronous`. The nodes must restart")
-    primary.change_cluster_file(SYNCHRONOUS_LINE, "")
-    primary.run(f"{code(link, '--end')} --yes")
+    primary.run(block("remove-synchronous-setting"))
+    primary.copy_cluster_file()
+    primary.restart()
+    primary.run(f"{block('end-synchronous-mode').strip()} --yes")
     assert not is_synchronous(primary)
 
 
 def fill_standby_again(standby: Site, old_target: str, new_target: str, *, keys_of: Site | None = None):
     """Follow steps 2 to 4 of "Fill the standby again". `keys_of` is the primary, if that has new keys."""
-    link = "operate/standby.md#fill-the-standby-again"
-    standby.run(code(link, "systemctl stop"))
+    standby.run(block("empty-standby"))
     standby.edit(old_target, new_target)
     standby.copy_cluster_file()
     if keys_of is not None:
         for name in ("backup.key", "backup.identity"):
             standby.run(f"cp {keys_of.folder / name} .")
             standby.copy_node_file(name)
-    standby.run(code(link, "standby rejoin"))
+    standby.run(block("refill-standby"))
 
 
 def check_follows(standby: Site, primary: Site):
@@ -85,19 +83,19 @@ def check_recovered(site: Site):
 def move_data_aside(site: Site, *nodes: str):
     """Follow step 2 of "Stop the old cluster"."""
     for node in nodes or site.nodes:
-        site.run(_for_node(code(STOP_THE_OLD_CLUSTER, "mv -T"), node))
+        site.run(_for_node(block("move-data-aside"), node))
 
 
 def fetch_old_data(site: Site, *nodes: str):
     """Follow step 4 of "Stop the old cluster"."""
     for node in nodes or site.nodes:
-        site.run(_for_node(code(STOP_THE_OLD_CLUSTER, "scp -rp host1:n1-old"), node))
+        site.run(_for_node(block("fetch-old-data"), node))
 
 
 def start_restored_nodes(site: Site):
     """Copy the restored data directories from the operator's folder to their hosts, and start the nodes."""
     for node in site.nodes:
-        site.run(_for_node(code("recover/restore.md#start-and-open", "scp -rp data-n1"), node))
+        site.run(_for_node(block("copy-restored-data"), node))
 
 
 def _for_node(script: str, node: str) -> str:

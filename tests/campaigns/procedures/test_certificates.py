@@ -4,12 +4,10 @@ import shutil
 
 from raftpay.admin import certificates
 from tests.campaigns.procedures.applications import Shop, pay_through, request
-from tests.campaigns.procedures.certificate_steps import GATEWAYS_CA, copy_into_host_folders, install_certificates
+from tests.campaigns.procedures.certificate_steps import copy_into_host_folders, install_certificates
 from tests.campaigns.procedures.deployment import add_standby, deploy
-from tests.campaigns.procedures.pages import check_says, code
+from tests.manual import block
 from tests.wire.sample_certificates import make_below_root
-
-REPLACE = "operate/access.md#replace-the-cas"
 
 
 def check_refused(site, old_folder):
@@ -20,27 +18,27 @@ def check_refused(site, old_folder):
 
 
 def replace_the_cas(primary, standby, shop):
-    primary.run(code(REPLACE, "cert ca --replace"))
-    primary.run(code(REPLACE, "../pay-standby/tls"))
+    primary.run(block("add-new-cas"))
+    primary.run(block("copy-cas-to-standby"))
     copy_into_host_folders(standby)
     for site in (primary, standby):
         install_certificates(site)
     shop.install("nodes-ca.crt")
 
     for site in (primary, standby):
-        site.run(code(REPLACE, "cert node NAME", ("NAME", " ".join(site.nodes))))
-        site.run(code(REPLACE, "cert client NAME", ("NAME", "operator")))
+        site.run(block("renew-node-certificate", ("NAME", " ".join(site.nodes))))
+        site.run(block("renew-client-certificate", ("NAME", "operator")))
         install_certificates(site)
 
     for site in (primary, standby):
-        site.run(code(REPLACE, "cert ca --drop-old"))
+        site.run(block("drop-old-cas"))
         install_certificates(site)
     shop.install("nodes-ca.crt")
 
 
 def replace_the_gateways_ca(primary, standby):
-    primary.run(code(GATEWAYS_CA, "mktemp"))
-    primary.run(code(GATEWAYS_CA, "../pay-standby/tls"))
+    primary.run(block("replace-gateways-ca"))
+    primary.run(block("copy-gateways-ca-to-standby"))
     standby.run("raftpay cert gateway s1")
 
     primary.run("cat old-ca-*/gateways-ca.crt tls/gateways-ca.crt > trusted.crt")
@@ -63,9 +61,7 @@ def test_all_cas_are_replaced_at_both_sites_and_the_standby_then_takes_over(mach
             check_refused(site, old)
         shop.check_paying()
 
-    primary.run(
-        code("operate/standby.md#switch-over", "standby switch", ("switch", "switch --yes")), on=machines.operator
-    )
+    primary.run(block("switch-over", ("switch", "switch --yes")), on=machines.operator)
     pay_through(primary, "https://far1:7300")
     untrusted = request(primary, "https://far1:7300/v1/cluster", ca=f"{old}/gateways-ca.crt")
     assert "certificate" in untrusted.stderr
@@ -75,10 +71,9 @@ def test_all_cas_are_replaced_at_both_sites_and_the_standby_then_takes_over(mach
 def move_to_intermediates(site, shop, issued):
     """`issued` has the files of the company's issuer."""
 
-    def install(*paths, mode="w"):
+    def install(*paths):
         for path in paths:
-            with (site.folder / "tls" / path.name).open(mode) as file:
-                file.write(path.read_text())
+            (site.folder / "tls" / path.name).write_text(path.read_text())
         copy_into_host_folders(site)
         install_certificates(site)
         shop.install("nodes-ca.crt")
@@ -86,13 +81,13 @@ def move_to_intermediates(site, shop, issued):
 
     leaves = [path for node in site.nodes for path in certificates.make_node_certificate("pay", issued, node)]
     leaves += certificates.make_client_certificate("pay", issued, "operator")
-    install(*issued.glob("*-ca.crt"), mode="a")
+    site.run(block("append-intermediates", ("ISSUED", str(issued))))
+    install()
     install(*leaves)
     install(*issued.glob("*-ca.crt"))
 
 
 def test_a_cluster_moves_to_a_companys_intermediates_and_then_to_new_ones(machines, tmp_path):
-    check_says("operate/access.md#create-and-renew-certificates", "First append the new intermediates")
     site = deploy(machines)
     first, second = (make_below_root(tmp_path / name, tmp_path / "root") for name in ("first", "second"))
 

@@ -1,7 +1,7 @@
 """Follows "Change the cluster file" in docs/operate/deploy.md."""
 
 from tests.campaigns.procedures.deployment import add_standby, deploy
-from tests.campaigns.procedures.pages import code
+from tests.manual import block
 
 
 def test_a_change_reaches_every_copy_at_both_sites(machines, make_target):
@@ -15,5 +15,5 @@ def test_a_change_reaches_every_copy_at_both_sites(machines, make_target):
     site.check_copies()
     standby.check_copies()
     assert "at most 2 are allowed" in site.attempt("raftpay account create bob EUR").text
-    site.wait_for_success(code("operate/deploy.md#bootstrap", "curl", ("s3://pay-backup/pay", target)))
+    site.wait_for_success(block("check-deployment", ("s3://pay-backup/pay", target)))
     site.check_payments()

@@ -8,30 +8,31 @@ import pytest
 
 from raftpay import Transfer, TransferQuery
 from tests.campaigns.procedures.applications import pay_through, request, wait_for_webhooks, webhook_options
-from tests.campaigns.procedures.certificate_steps import GATEWAYS_CA, install_certificates
+from tests.campaigns.procedures.certificate_steps import install_certificates
 from tests.campaigns.procedures.deployment import deploy, wait_until
 from tests.campaigns.procedures.member_steps import announce_members, finish_replacing_n2
-from tests.campaigns.procedures.pages import check_says, code
+from tests.manual import block
 from tests.scripted_s3 import error
 
 pytestmark = pytest.mark.usefixtures("scripted_s3")
 
-COMPROMISED = "runbook.md#a-node-is-compromised"
-RENEW_TOKEN = "operate/secrets.md#renew-a-relays-token"
-BEGINS_ANEW = "operate/secrets.md#if-a-relay-begins-anew"
 AWS_VARIABLES = "AWS_ACCESS_KEY_ID={}\nAWS_SECRET_ACCESS_KEY=x\nAWS_REGION=none\n"
 
 
 def lock_out_and_replace_n2(site):
     """Steps 1 to 6."""
     site.machines.lose("host2")
-    for marker in ("cert ca --replace", "cert node n1 n3", "cert ca --drop-old"):
-        site.run(code(COMPROMISED, marker))
+    for step in (
+        block("compromised-add-cas"),
+        block("compromised-renew-certificates"),
+        block("compromised-drop-old-cas"),
+    ):
+        site.run(step)
         install_certificates(site, "n1", "n3")
-    site.run(code(COMPROMISED, "member replace", ("HOST", "host6")))
+    site.run(block("compromised-replace-node", ("HOST", "host6")))
     finish_replacing_n2(site)
     announce_members(site)
-    site.run(code(COMPROMISED, "raftpay audit"))
+    site.run(block("compromised-check"))
 
 
 def reverse_forged_payments(site):
@@ -39,11 +40,10 @@ def reverse_forged_payments(site):
     with site.connect() as client:
         booked = {transfer.id for transfer in client.iter_transfers(TransferQuery(currency="EUR"))}
     (forged,) = booked - set(site.paid)
-    site.run(code("runbook.md#a-payment-was-wrong", "--reverse ID", ("ID", forged)))
+    site.run(block("reverse-payment", ("ID", forged)))
 
 
 def replace_the_buckets_credentials(site, bucket):
-    check_says("operate/secrets.md#replace-the-buckets-credentials", "#change-a-key-or-another-file-on-the-hosts")
     (site.folder / "backup.env").write_text(AWS_VARIABLES.format("second"))
     site.copy_node_file("backup.env")
     site.restart()
@@ -54,11 +54,10 @@ def replace_the_buckets_credentials(site, bucket):
 
 
 def replace_the_gateways_secrets(site):
-    check_says(COMPROMISED, "secrets.md#replace-the-gateways-ca")
-    site.run(code(GATEWAYS_CA, "mktemp", ("n1", "n6")))
+    site.run(block("replace-gateways-ca", ("n1", "n6")))
     install_certificates(site, "n6")
-    site.run(code("runbook.md#a-token-is-stolen", "access remove"))
-    site.run(code("runbook.md#a-token-is-stolen", "access add"))
+    site.run(block("revoke-stolen-token"))
+    site.run(block("replace-stolen-token"))
     pay_through(site, "https://host6:7300", token="shop-2")
     assert "401" in request(site, "https://host6:7300/v1/cluster").stderr
 
@@ -69,11 +68,11 @@ def relay_owners(site):
 
 
 def replace_the_relays_secrets(site, receiver):
-    site.run(code(RENEW_TOKEN, "access add relay-2"))
-    site.run(code(RENEW_TOKEN, "perl -pi"))
+    site.run(block("add-relay-token"))
+    site.run(block("copy-relay-token"))
     for name in ("relay.toml", "relay.token"):
         site.install_service_file("n6", "relay", name)
-    revoke, show_status = code(RENEW_TOKEN, "access remove relay").splitlines()
+    revoke, show_status = block("revoke-relay-token").splitlines()
     site.run(revoke)
     wait_until(lambda: relay_owners(site) == ["relay-2"], "the endpoint is listed once, with the new token")
     site.wait_for_success(show_status)
@@ -99,11 +98,11 @@ def make_the_relay_begin_anew(site):
 def skip_the_backlog(site):
     log = site.machines.unit("host6", "raftpay-relay").log_path
     earlier = wait_until(lambda: re.search(r"beginning anew.* earlier=(\S+)", log.read_text()), "the relay warns")[1]
-    site.run(code(BEGINS_ANEW, "systemctl stop"), on="host6")
+    site.run(block("stop-relay"), on="host6")
     endpoints = json.loads(site.attempt("raftpay relay status --json").stdout)["endpoints"]
     (endpoint,) = [endpoint["id"] for endpoint in endpoints if endpoint["owner"] == "relay-3"]
-    site.run(code(BEGINS_ANEW, "relay forget", ("ENDPOINT", endpoint)))
-    site.run(code(BEGINS_ANEW, "sudo mv"), on="host6")
+    site.run(block("forget-endpoint", ("ENDPOINT", endpoint)))
+    site.run(block("move-relay-position-aside"), on="host6")
     path = site.folder / "n6/relay/relay.toml"
     path.write_text(path.read_text().replace('"start"', json.dumps(earlier)))
     site.install_service_file("n6", "relay", "relay.toml")

@@ -7,13 +7,11 @@ import pytest
 from tests.campaigns.procedures.applications import Shop, pay_through, wait_for_webhooks, webhook_options
 from tests.campaigns.procedures.deployment import Site, bootstrap, wait_until
 from tests.campaigns.procedures.member_steps import announce_members, node_section, remove_member
-from tests.campaigns.procedures.pages import code
 from tests.campaigns.procedures.prometheus import Prometheus
+from tests.manual import block
 from tests.scripted_s3 import error
 
 pytestmark = pytest.mark.usefixtures("outside_programs", "scripted_s3")
-
-START_A_GATEWAY = "operate/gateways.md#start-a-gateway"
 
 
 def deploy_as_written(machines, bucket, receiver):
@@ -23,21 +21,20 @@ def deploy_as_written(machines, bucket, receiver):
     (machines.operator / "aws.env").write_text("AWS_ACCESS_KEY_ID=pay-key\nAWS_SECRET_ACCESS_KEY=x\nAWS_REGION=none\n")
     site = Site(machines, "pay", ["n1", "n2", "n3", "n4", "n5"])
     own_receiver = ("--webhook https://shop.example/raftpay", webhook_options(receiver))
-    site.run(code("operate/deploy.md#create-the-files", "raftpay init", own_receiver), on=machines.operator)
+    site.run(block("init-cluster", own_receiver), on=machines.operator)
     receiver.secret = (site.folder / "webhook.secret").read_text().strip()
     bootstrap(site)
-    link = "operate/deploy.md#bootstrap"
-    site.wait_for_success(f"{code(link, 'set -a')}\n{code(link, 'curl')}")
+    site.wait_for_success(f"{block('load-bucket-variables').strip()}\n{block('check-deployment')}")
     return site
 
 
 def add_a_gateway(site):
-    site.run(code(START_A_GATEWAY, "cert gateway NAME HOST", ("NAME HOST", "edge host9")))
+    site.run(block("make-gateway-certificate", ("NAME HOST", "edge host9")))
     site.run(
         "scp tls/gateway-edge.crt host9:gateway.crt; scp tls/gateway-edge.key host9:gateway.key\n"
         "ssh host9 mkdir tls; scp tls/nodes-ca.crt host9:tls/"
     )
-    serve = code(START_A_GATEWAY, "--listen", ("--address pay", "--address host"), ("0.0.0.0", "host9"))
+    serve = block("start-gateway", ("--address pay", "--address host"), ("0.0.0.0", "host9"))
     with site.machines.start(serve, on="host9", output=None):
         pay_through(site, "https://host9:7300/ledger")
 

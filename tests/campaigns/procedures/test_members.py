@@ -5,25 +5,20 @@ import json
 from tests.campaigns.procedures.applications import Shop, pay_through, request, wait_for_webhooks, webhook_options
 from tests.campaigns.procedures.deployment import deploy, host_of, wait_until
 from tests.campaigns.procedures.member_steps import (
-    MOVE,
-    REPLACE,
     announce_members,
     finish_replacing_n2,
     node_section,
 )
-from tests.campaigns.procedures.pages import check_says, code
 from tests.campaigns.procedures.systemd import DEADLINE_S
-
-ADD = "operate/members.md#add-or-remove-a-node"
-CHANGE_ADDRESS = "operate/members.md#change-a-nodes-address"
+from tests.manual import block
 
 
 def replace_a_live_machine(site):
-    said = site.run(code(REPLACE, "--with n6=host6")).text
+    said = site.run(block("replace-machine")).text
     assert "copy the file to the other hosts" in said
     finish_replacing_n2(site)
-    site.run(code(REPLACE, "systemctl disable"), on="host2")
-    site.run(code(MOVE, "systemctl disable"), on="host2")
+    site.run(block("disable-replaced-node"), on="host2")
+    site.run(block("disable-gateway-and-relay"), on="host2")
     announce_members(site)
     pay_through(site, "https://host6:7300")
 
@@ -31,15 +26,13 @@ def replace_a_live_machine(site):
 def replace_a_dead_machine_at_its_address(site):
     site.machines.lose("host3")
     site.machines.put_new_machine_at("host3")
-    check_says(REPLACE, "run `raftpay member replace n2` in step 1, without `--with`")
-    site.run("raftpay member replace n3")
+    site.run(block("replace-machine-at-its-address", ("n2", "n3")))
     site.install("n3")
-    site.run(code(REPLACE, "node ready", ("n2", "n3"), ("86400", str(DEADLINE_S))))
+    site.run(block("wait-for-history", ("n2", "n3"), ("86400", str(DEADLINE_S))))
 
 
 def add_zones(site):
     """The first files of the other hosts had no section for n6."""
-    check_says("operate/deploy.md#zones", "[change the cluster file](#change-the-cluster-file)")
     for node, zone in {"n1": "near", "n3": "far", "n6": "main"}.items():
         site.edit(f"[nodes.{node}]\n", f'[nodes.{node}]\nzone = "{zone}"\n')
     site.edit("[cluster]\n", '[cluster]\nleader_zone = "main"\n')
@@ -56,7 +49,7 @@ def change_an_address(site):
     assert roles_on_the_dashboard() == {"leader", "follower"}
     site.edit('"host1:', '"host11:')
     site.copy_cluster_file()
-    site.run(code(CHANGE_ADDRESS, "systemctl restart"), on="host1")
+    site.run(block("restart-node"), on="host1")
     site.restart("n3", "n6")
     site.wait_until_ready("n1")
     wait_until(lambda: roles_on_the_dashboard() == {"leader", "follower"}, "the dashboard finds the moved node")
@@ -64,12 +57,11 @@ def change_an_address(site):
 
 
 def add_a_spare(site):
-    check_says("operate/members.md#spares", "with `spare = true` in its section")
     section = node_section(site, "n3").replace("n3", "n7").replace(site.machines.translate("host3:"), "host7:")
     site.edit("", f"{section}joins = true\nspare = true")
-    site.run(code(ADD, "mkdir -p n6/tls", ("n6", "n7")))
+    site.run(block("make-host-folder", ("n6", "n7")))
     site.install("n7")
-    site.run(code(ADD, "member add n6", ("n6", "n7"), ("600", str(DEADLINE_S))))
+    site.run(block("add-member", ("n6", "n7"), ("600", str(DEADLINE_S))))
     site.nodes.append("n7")
     announce_members(site)
     assert site.members()["n7"].is_spare
@@ -77,10 +69,9 @@ def add_a_spare(site):
 
 
 def move_the_gateway_and_relay_of_a_lost_host(site):
-    check_says("runbook.md#payments-work-but-something-is-wrong", "gateways.md#move-a-gateway-or-relay")
     site.machines.lose(host_of("n6"))
     site.pay("while-no-relay-runs")
-    site.run(code(MOVE, "mv n2/gateway", ("n6", "n8"), ("host6", "host8"), ("n2", "n6")))
+    site.run(block("move-gateway-and-relay", ("n6", "n8"), ("host6", "host8"), ("n2", "n6")))
     site.install("n8")
     pay_through(site, "https://host8:7300")
 

@@ -10,14 +10,9 @@ from raftpay.config import load
 from tests.campaigns.procedures import recovery_steps as steps
 from tests.campaigns.procedures.applications import pay_through, request
 from tests.campaigns.procedures.deployment import add_standby, deploy, for_hosts_of, host_of, wait_until
-from tests.campaigns.procedures.pages import check_says, code
+from tests.manual import block
 
 GATEWAY = "https://host1:7300"
-ADMIT = "recover/after-a-loss.md#admit-writes-and-get-the-programs-going-again"
-RESTORES = "reference/recovery-rules.md#restores"
-STANDBYS = "reference/recovery-rules.md#standbys"
-RESTORE_THE_BACKUP = "recover/restore.md#restore-the-backup"
-RESTORE_HERE = "recover/restore.md#restore-on-your-own-machine"
 
 
 def log_blocks(target):
@@ -42,7 +37,7 @@ def test_a_backup_is_turned_on_and_restored_on_each_host_after_a_member_has_chan
     turn_on_the_backup(site, target)
     replace_n2_with_n6(site)
     standby = add_standby(site)
-    site.run(code("operate/members.md#pause-for-maintenance", "--for 2h").splitlines()[0])
+    site.run(block("pause-for-maintenance").splitlines()[0])
     site.pay("last")
     site.wait_for_backup()
 
@@ -61,7 +56,7 @@ def test_a_backup_is_turned_on_and_restored_on_each_host_after_a_member_has_chan
     pay_through(site, GATEWAY)
     pay_through(site, "https://host13:7300")
     assert "paused" in site.attempt("raftpay status").text
-    site.run(code(ADMIT, "maintenance --end"))
+    site.run(block("end-pause"))
     assert "paused" not in site.attempt("raftpay status").text
     standby.run("raftpay standby rejoin --identity backup.identity")
     steps.check_follows(standby, site)
@@ -69,11 +64,10 @@ def test_a_backup_is_turned_on_and_restored_on_each_host_after_a_member_has_chan
 
 
 def turn_on_the_backup(site, target):
-    link = "operate/backups.md#turn-on-continuous-backup"
-    site.run(code(link, "raftpay backup key"))
+    site.run(block("make-backup-keys"))
     site.copy_node_file("backup.key")
-    site.change_cluster_file("", code(link, "[backup]", ("s3://pay-backup/pay", target)))
-    site.wait_for_success(code("operate/backups.md#test-it-every-day", "backup status --from", ("URL", target)))
+    site.change_cluster_file("", block("backup-settings", ("s3://pay-backup/pay", target)))
+    site.wait_for_success(block("test-backup", ("URL", target)))
 
 
 def replace_n2_with_n6(site):
@@ -97,7 +91,6 @@ def stop_the_old_cluster_and_move_n3(site):
     steps.move_data_aside(site, *left)
     steps.fetch_old_data(site, *left)
     site.edit('"host3:', '"host13:')
-    check_says(steps.STOP_THE_OLD_CLUSTER, "Do that even if you have not edited the file")
     site.copy_cluster_file(*left)
     site.run("cp cluster.toml n3/")
 
@@ -105,16 +98,16 @@ def stop_the_old_cluster_and_move_n3(site):
     for options in site.folder.glob("*/gateway/options"):
         options.write_text(options.read_text().replace(translate("host3:"), translate("host13:")))
     site.install_service_file("n1", "gateway", "options")
-    site.run(code(steps.STOP_THE_OLD_CLUSTER, "cert gateway", ("host6", "host13")))
+    site.run(block("certify-moved-gateway", ("host6", "host13")))
 
-    install = for_hosts_of(["n3"], code("operate/deploy.md#install-the-hosts", "install.sh dist"))
+    install = for_hosts_of(["n3"], block("install-hosts"))
     site.run(install.replace("host$n", "host13"), on=site.machines.operator)
-    site.run(code(steps.STOP_THE_OLD_CLUSTER, "mv -T", ("host1", "host13"), ("n1", "n3")))
+    site.run(block("move-data-aside", ("host1", "host13"), ("n1", "n3")))
 
 
 def attempt_restore_on(site, node, target, options=""):
     """Run the command of the page's unit on the node's host. tests/campaigns/systemd runs it as a unit."""
-    script = code(RESTORE_THE_BACKUP, "restore_on host1", ("URL", target)).replace("\\\n", "")
+    script = block("restore-first-host", ("URL", target)).replace("\\\n", "")
     command = re.search(r"/opt/raftpay/bin/raftpay restore .* --node", script)[0]
     command = re.sub(r"/run/credentials/\S+", "restore.identity", command)
     site.run(f"scp -p backup.identity {new_host_of(node)}:restore.identity")
@@ -132,21 +125,18 @@ def fail_on_the_first_host(site, target):
     """The first host prints a ticket and fails, and another host finishes. Then follow "If a restore fails"."""
     blocks = log_blocks(target)
     with hidden(blocks):
-        for block in blocks:
-            block.write_bytes(b"damaged")
+        for file in blocks:
+            file.write_bytes(b"damaged")
         failed = attempt_restore_on(site, "n1", target)
     assert failed.exit_code != 0
     restore_on(site, "n6", target, re.search(r"--join \S+", failed.text)[0])
 
-    link = "recover/restore.md#if-a-restore-fails"
-    site.run(code(link, "systemctl stop"), on="host6")
-    check_says(link, "move the unfinished data directory to a fresh name", "even if its restore has finished")
+    site.run(block("stop-restore"), on="host6")
     for node in ("n1", "n6"):
-        site.run(f"sudo mv -T /var/lib/raftpay/data-{node} /var/lib/raftpay/{node}-void", on=host_of(node))
+        site.run(block("move-void-restore-aside", ("n1", node)), on=host_of(node))
 
 
 def wipe_a_host_before_the_opening(site, node):
-    check_says(RESTORES, "If the others have a leader, start its node with an empty directory")
     site.wait_until_ready()
     site.unit(node).kill()
     shutil.rmtree(site.installed(node) / f"data-{node}")
@@ -163,10 +153,9 @@ def test_a_ledger_is_restored_without_the_backup_key(machines, make_target):
     for key in machines.folder.rglob("backup.key"):
         key.unlink()
 
-    check_says(RESTORES, "remove the line `key`")
-    site.edit('key = "backup.key"\n', "")
+    site.run(block("remove-backup-key-setting"))
     site.copy_cluster_file()
-    site.run(code(RESTORE_HERE, "raftpay restore", ("URL", old_target)))
+    site.run(block("restore-here", ("URL", old_target)))
     steps.start_restored_nodes(site)
     site.wait_for_success("raftpay open --yes")
 
@@ -176,7 +165,7 @@ def test_a_ledger_is_restored_without_the_backup_key(machines, make_target):
     site.copy_cluster_file()
     steps.control(site, "restart")
     steps.fetch_old_data(site)
-    site.run(f"{code('recover/after-a-loss.md#reconcile', '--old n1-old').strip()} --yes\nraftpay admit --yes")
+    site.run(f"{block('reconcile').strip()} --yes\nraftpay admit --yes")
     steps.check_recovered(site)
     site.wait_for_success(f"raftpay backup verify --from {new_target} --identity backup.identity")
     # The nodes have written nothing without a key, so the old backup is as it was.
@@ -197,8 +186,7 @@ def test_a_gateway_takes_writes_after_its_restart_if_a_restore_goes_back_to_befo
     put = f"-X PUT -H 'Content-Type: application/json' --data '{body}'"
     assert "error: 409" in request(site, f"{GATEWAY}/v1/transfers/refused", put).text
 
-    check_says(ADMIT, "if you have gone back to a time before an earlier recovery, restart the gateways")
-    site.run("sudo systemctl restart raftpay-gateway", on="host1")
+    site.run(block("restart-gateway"), on="host1")
     pay_through(site, GATEWAY)
     site.check_payments()
 
@@ -213,12 +201,12 @@ def restore_and_admit(site, target):
     """The gateway runs throughout."""
     for node in site.nodes:
         changes = ("n1-old", f"n1-old-{len(site.paid)}"), ("host1", host_of(node)), ("n1", node)
-        site.run(code(steps.STOP_THE_OLD_CLUSTER, "mv -T", *changes))
-    site.run(code(RESTORE_HERE, "raftpay restore", ("URL --identity backup.identity", target)))
+        site.run(block("move-data-aside", *changes))
+    site.run(block("restore-here", ("URL --identity backup.identity", target)))
     steps.start_restored_nodes(site)
     site.run("rm -r data-n?")
     site.wait_for_success("raftpay open --yes")
-    site.run(f"{code(ADMIT, 'raftpay admit')} --yes")
+    site.run(f"{block('admit-writes').strip()} --yes")
 
 
 def test_a_standby_gets_past_one_gap_in_the_log_and_is_restored_after_it_has_claimed_another(machines, make_target):
@@ -227,17 +215,16 @@ def test_a_standby_gets_past_one_gap_in_the_log_and_is_restored_after_it_has_cla
     standby = add_standby(primary)
 
     missing, _ = stop_both_after_payments(primary, standby, target)
-    for block in missing:
-        block.unlink()
+    for file in missing:
+        file.unlink()
     steps.control(standby, "start")
     wait_for_problem(standby, "is not in the backup, but later ones are")
-    check_says(STANDBYS, "wait a minute for it to repair")
     steps.control(primary, "start")
     steps.check_follows(standby, primary)
 
     missing, later = stop_both_after_payments(primary, standby, target)
-    for block in missing:
-        block.unlink()
+    for file in missing:
+        file.unlink()
     with hidden(later):
         steps.control(standby, "start")
         begin_a_promotion(standby, target)
@@ -297,11 +284,10 @@ def begin_a_promotion(standby, target):
 
 
 def restore_in_place_of_the_standby(standby, target):
-    check_says(STANDBYS, "`--founding` and `--to-index`")
     steps.move_data_aside(standby)
     standby.edit(f'[standby]\nsource = "{target}"\nkey = "backup.identity"\n', "")
     standby.copy_cluster_file()
-    restore = code(RESTORE_HERE, "raftpay restore", ("URL", target)).strip()
+    restore = block("restore-here", ("URL", target)).strip()
     for option in ("--founding", "--to-index"):
         restore += " " + re.findall(rf"add ({option} \w+)", standby.attempt(restore).text)[-1]
     standby.run(restore)

@@ -9,11 +9,10 @@ from raftpay.payment_files import Layout, PayOptions, pay_file
 from tests.campaigns.procedures import recovery_steps as steps
 from tests.campaigns.procedures.applications import pay_through
 from tests.campaigns.procedures.deployment import DEADLINE_S, add_standby, deploy, wait_until
-from tests.campaigns.procedures.pages import check_says, code
+from tests.manual import block
 
 GATEWAY = "https://host1:7300"
 WITH_SYNCHRONOUS_BACKUP = "--lease 5 --synchronous"
-STOLEN_KEY = "runbook.md#a-backup-key-is-stolen"
 
 
 def test_a_standby_is_armed_takes_over_and_the_old_primary_rejoins_at_another_target(machines, make_target):
@@ -22,7 +21,6 @@ def test_a_standby_is_armed_takes_over_and_the_old_primary_rejoins_at_another_ta
     standby = add_standby(primary)
     tell_the_gateway_of_the_standby(primary, standby)
 
-    check_says("operate/leases.md#leases", "of both clusters, and set `lease_s` under `[backup]`")
     for site in (primary, standby):
         site.change_cluster_file("[backup]\n", "[backup]\nlease_s = 5\n")
     steps.begin_synchronous_mode(primary, standby)
@@ -51,7 +49,7 @@ def tell_the_gateway_of_the_standby(primary, standby):
 
 def arm_after_moving_the_old_lease(standby, target):
     """Follow step 3 of "Automatic failover" for a primary that has run without a lease."""
-    arm = f"{code('operate/standby.md#automatic-failover', 'standby arm --config')} --silence 10"
+    arm = f"{block('arm-standby').strip()} --silence 10"
     home = standby.machines.operator
 
     def named_lease():
@@ -63,12 +61,11 @@ def arm_after_moving_the_old_lease(standby, target):
 
 
 def rejoin_at_another_target(old, target):
-    check_says("reference/recovery-rules.md#standbys", "Add a section `[standby]`", "restart all its nodes")
-    old.edit("", f'[standby]\nsource = "{target}"\nkey = "backup.identity"')
+    old.edit("", block("standby-settings", ("s3://new-backup/pay", target)))
     old.copy_cluster_file()
     old.copy_node_file("backup.identity")
     steps.control(old, "restart")
-    old.run(code("operate/standby.md#fail-back", "raftpay standby rejoin --config"), on=old.machines.operator)
+    old.run(block("fail-back"), on=old.machines.operator)
 
 
 def test_a_synchronous_primary_outlasts_a_lost_target_and_a_stolen_key_and_then_its_standby_takes_over(
@@ -96,28 +93,26 @@ def test_a_synchronous_primary_outlasts_a_lost_target_and_a_stolen_key_and_then_
 
 
 def go_on_with_the_primary(primary, standby, lost, new):
-    link = "operate/leases.md#go-on-with-the-primary"
     steps.control(standby, "stop")
-    check_says(link, "Your own file needs the change too", "restart the nodes without waiting")
     primary.edit(lost, new)
     primary.copy_cluster_file()
     steps.control(primary, "restart")
-    primary.run(f"{code(link, '--target-lost')} --yes")
+    primary.run(f"{block('declare-target-lost').strip()} --yes")
     steps.check_recovered(primary)
     steps.fill_standby_again(standby, lost, new)
 
 
 def change_the_backup_key(primary, standby, old, new):
-    standby.run(code(STOLEN_KEY, "standby disarm"))
+    standby.run(block("disarm-standby"))
     steps.control(standby, "stop")
     steps.end_synchronous_mode(primary)
-    primary.run(code(STOLEN_KEY, "raftpay backup key"))
+    primary.run(block("make-new-backup-keys"))
     primary.edit(old, new)
 
     leader = primary.leader()
     first_follower, *others = sorted(primary.nodes, key=lambda node: node == leader)
     move_to_the_new_key(primary, first_follower)
-    primary.wait_for_success(code(STOLEN_KEY, "backup verify", ("URL", new)))
+    primary.wait_for_success(block("verify-new-backup", ("URL", new)))
     for node in others:
         move_to_the_new_key(primary, node)
 
@@ -135,18 +130,16 @@ def move_to_the_new_key(site, node):
 
 
 def let_the_standby_take_over(primary, standby, lost, new):
-    link = "operate/leases.md#let-the-standby-take-over"
     steps.move_data_aside(primary)
     standby.edit(f'[standby]\nsource = "{lost}"\nkey = "backup.identity"\n', "")
     standby.change_cluster_file(lost, new)
 
-    opened = standby.run(f"{code(link, 'raftpay open')} --yes").text
+    opened = standby.run(f"{block('open-standby').strip()} --yes").text
     assert "may be missing" in opened
     assert "nothing is missing" not in opened
 
-    check_says(link, "Reconcile the loss, and admit writes")
     steps.fetch_old_data(primary)
-    reconcile = code("recover/after-a-loss.md#reconcile", "--old n1-old", ("--old ", "--old ../pay/"))
+    reconcile = block("reconcile", ("--old ", "--old ../pay/"))
     assert "closed as reconciled" in standby.run(f"{reconcile.strip()} --yes").text
     standby.run("raftpay admit --yes")
 
@@ -166,7 +159,7 @@ def test_a_payment_file_is_paid_once_through_a_switch(machines, make_target, tmp
     def switch_after_ten_lines(answer):
         answers.append(answer)
         if len(answers) == 10:
-            switch = code("operate/standby.md#switch-over", "standby switch", ("switch", "switch --yes"))
+            switch = block("switch-over", ("switch", "switch --yes"))
             standby.run(switch, on=machines.operator)
 
     first = pay_file(options, on_acknowledged=switch_after_ten_lines)

@@ -8,15 +8,13 @@ import pytest
 import raftpay
 from tests.campaigns.procedures.applications import Shop
 from tests.campaigns.procedures.deployment import add_standby, deploy, host_of, wait_until
-from tests.campaigns.procedures.pages import check_says, code
 from tests.campaigns.procedures.prometheus import ALERTS, Prometheus
 from tests.campaigns.procedures.systemd import DEADLINE_S
+from tests.manual import block
 from tests.releases.table import LAST, PRESENT, unpack
 
 pytestmark = pytest.mark.usefixtures("earlier_releases", "outside_programs")
 
-STEPS = "operate/upgrade.md#steps"
-GO_BACK = "operate/upgrade.md#go-back"
 # These changes fit the manual's configuration of Prometheus to three nodes and one gateway.
 TARGETS = {
     ', "host4:9701", "host5:9701"': "",
@@ -27,9 +25,8 @@ TARGETS = {
 
 def install_release(site, node, source):
     """Run the script of "Upgrade one node". A link stands in for pip, which tests/campaigns/systemd runs."""
-    script = code(
-        "operate/upgrade.md#upgrade-one-node",
-        "--find-links",
+    script = block(
+        "upgrade-node",
         ("umask 022; chosen=$(mktemp -d)", "mkdir -p $DESTDIR/opt"),
         ("/opt/raftpay/bin/pip download", ":"),
         ('/opt/raftpay/bin/pip install "$(ls $chosen/*.whl)[server]"', f"ln -sfn {source.root} $DESTDIR/opt/raftpay"),
@@ -40,7 +37,7 @@ def install_release(site, node, source):
 
 
 def check_ledger_and_backup(site, target):
-    site.run(code(STEPS, "raftpay check"))
+    site.run(block("check-after-upgrade"))
     site.wait_for_backup()
     site.run(f"raftpay backup verify --from {target} --identity backup.identity")
 
@@ -56,9 +53,8 @@ def write_earlier_alerts(path):
 
 
 def load_the_new_alerts(prometheus):
-    check_says(STEPS, "over the one that Prometheus reads, and send Prometheus SIGHUP")
     wait_until(lambda: "RaftpayEarlier" in prometheus.alert_names(), "Prometheus has the earlier alerts")
-    prometheus.load_alerts(ALERTS)
+    prometheus.load_new_alerts()
     names = set(re.findall(r"- alert: (\w+)", ALERTS.read_text()))
     wait_until(lambda: prometheus.alert_names() == names, "Prometheus has exactly the new alerts")
     wait_until(lambda: prometheus.count_healthy_targets() == 4, "three nodes and the gateway are up")
@@ -73,7 +69,6 @@ def test_both_sites_go_back_to_the_last_release_and_are_upgraded_again(machines,
 
     with closing(Prometheus(primary, TARGETS, earlier_alerts)) as prometheus, Shop(primary) as shop:
         # Step 1 finds nothing to remove, because that release knows every key of the cluster file.
-        check_says(GO_BACK, "downgrade its hosts last")
         for site in (primary, standby):
             for node in site.nodes:
                 install_release(site, node, old)
@@ -81,7 +76,6 @@ def test_both_sites_go_back_to_the_last_release_and_are_upgraded_again(machines,
         assert versions(primary, standby) == {LAST.version}
         check_ledger_and_backup(primary, target)
 
-        check_says(STEPS, "Before you upgrade the nodes, upgrade everything that reads their data: the standby")
         for site in (standby, primary):
             for node in site.nodes:
                 install_release(site, node, PRESENT)
@@ -90,7 +84,5 @@ def test_both_sites_go_back_to_the_last_release_and_are_upgraded_again(machines,
         load_the_new_alerts(prometheus)
         check_ledger_and_backup(primary, target)
 
-    primary.run(
-        code("operate/standby.md#switch-over", "standby switch", ("switch", "switch --yes")), on=machines.operator
-    )
+    primary.run(block("switch-over", ("switch", "switch --yes")), on=machines.operator)
     standby.check_payments()

@@ -6,8 +6,7 @@ from pathlib import Path
 from raftpay.config import load
 from raftpay_cli.exits import ExitCode
 from tests.campaigns.runbook.deployment import attempt, connect, lines_of, run, wait_until
-
-HEADING = "A backup key is stolen"
+from tests.manual import block
 
 
 def current_target() -> str:
@@ -20,12 +19,12 @@ def leader_name() -> str:
 
 
 def is_verified(url: str, identity: Path) -> bool:
-    verify = lines_of(HEADING, URL=url)[-1].replace("backup.identity", str(identity))
+    verify = block("verify-new-backup", ("URL", url), ("backup.identity", str(identity)))
     return attempt(verify).exit_code == ExitCode.OK
 
 
 def make_backup_keys() -> None:
-    for line in lines_of(HEADING)[:-1]:
+    for line in lines_of(block("make-new-backup-keys")):
         run(line)
 
 

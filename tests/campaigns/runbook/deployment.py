@@ -20,10 +20,8 @@ from raftpay.local.ports import free_ports
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from tests import waiting
-from tests.manual import ROOT
+from tests.manual import block
 
-PAGE_NAMES = ("runbook", "recover/restore", "recover/after-a-loss", "operate/access", "operate/secrets")
-PAGES = [ROOT / f"docs/{name}.md" for name in PAGE_NAMES]
 RAFTPAY = (sys.executable, "-m", "raftpay_cli")
 DEADLINE_S = 120
 # A busy machine must not cause elections, and directories must be quick to copy.
@@ -40,19 +38,11 @@ reserve_bytes = 1048576
 wait_until = partial(waiting.wait_until, deadline_s=DEADLINE_S, pause_s=0.5)
 
 
-def section(heading: str) -> str:
-    (text,) = filter(None, (page.read_text().partition(f"# {heading}\n")[2].partition("\n#")[0] for page in PAGES))
-    return text
-
-
-def lines_of(heading: str, **placeholders: object) -> list[str]:
-    """Return the commands in a section's code blocks."""
-    blocks = re.findall(r"```sh\n(.*?) *```|\$ ([^\n]*\n)", section(heading), re.DOTALL)
-    script = "".join(map("".join, blocks)).replace("\\\n", "")
-    script = script.replace("sudo /opt/raftpay/bin/", "").replace("/var/lib/raftpay/data-n1", "DIR")
+def lines_of(script: str, **placeholders: object) -> list[str]:
+    """Split a block of the manual into commands that run on this machine. `DIR` stands for a host's data directory."""
+    script = script.replace("\\\n", "").replace("sudo /opt/raftpay/bin/", "").replace("/var/lib/raftpay/data-n1", "DIR")
     for name, value in placeholders.items():
         script = script.replace(name, str(value))
-    assert script, f"the manual has no commands under {heading!r}"
     return [line.strip() for line in script.splitlines()]
 
 
@@ -264,7 +254,7 @@ class Site:
         run("raftpay admit --yes")
         for id_ in ids:
             run(f"raftpay transfer bank ann {self.paid[id_] / 100:.2f} --id {id_} --repeat")
-        (waive,) = lines_of("If most old disks are destroyed", d4d2b6f00734=lost_id)
+        (waive,) = lines_of(block("waive-loss"), d4d2b6f00734=lost_id)
         run(f"{waive} --yes")
 
     def check_books(self):

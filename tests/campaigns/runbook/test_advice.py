@@ -5,6 +5,7 @@ import re
 import pytest
 
 from tests.campaigns.runbook.deployment import connect, lines_of, run, said, wait_for_status
+from tests.manual import block
 
 pytestmark = pytest.mark.long
 
@@ -36,7 +37,7 @@ def test_asking_about_a_lost_order_does_not_use_up_its_id(site):
     assert "takes no new writes" in said(another)
     run("raftpay admit --yes")
     assert "Do not pay it in another way yet" in said(another)
-    (reconcile,) = lines_of("Reconcile")
+    (reconcile,) = lines_of(block("reconcile"))
     run(f"{reconcile} --yes")
 
     site.check_books()

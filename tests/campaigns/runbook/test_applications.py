@@ -11,7 +11,7 @@ import pytest
 
 from raftpay import Client
 from tests.campaigns.runbook.deployment import connect, lines_of, run, succeed, wait_until
-from tests.manual import ROOT, blocks
+from tests.manual import ROOT, block, blocks
 
 pytestmark = pytest.mark.long
 
@@ -96,7 +96,7 @@ def test_the_outbox_the_receiver_and_an_import_get_over_a_loss(make_site, caplog
     load = import_with_a_limited_token()
     site.stop_old_cluster()
     site.bring_back_backup()
-    for line in lines_of("Restore on your own machine", URL=site.target.as_uri()):
+    for line in lines_of(block("restore-here"), URL=site.target.as_uri()):
         run(line)
     site.start_and_open()
     run("raftpay admit --yes")
@@ -113,7 +113,7 @@ def test_the_outbox_the_receiver_and_an_import_get_over_a_loss(make_site, caplog
 
     # The old disks turn up. The import comes back with later times, and its file is still right.
     run("raftpay account create newer EUR")
-    (reconcile,) = lines_of("Reconcile")
+    (reconcile,) = lines_of(block("reconcile"))
     run(f"{reconcile} --yes")
     again = succeed(load)
     assert again.stdout == "0 created, 3 existed already, 0 refused.\n"

@@ -31,6 +31,7 @@ from tests.campaigns.runbook.lazy_sites import (
     add_filling,
     restore_without_history,
 )
+from tests.manual import block
 
 pytestmark = pytest.mark.long
 
@@ -143,7 +144,7 @@ def test_a_full_quota_is_traced_freed_and_raised(make_site):
     assert "open_holds_max" in said(f"{hold} second")
     run("raftpay check")
 
-    accounts, holds = map(run, lines_of("A quota is full", DIR=site.data("n1")))
+    accounts, holds = map(run, lines_of(block("count-quota-use"), DIR=site.data("n1")))
     assert "operator" in accounts
     assert "app" in holds
     run("raftpay transfer --void stale --id void-stale")
@@ -179,7 +180,7 @@ def test_a_table_file_that_no_node_has_comes_from_a_test_copy(make_site):
     assert attempt(lookup).exit_code != ExitCode.OK
     wait_for_status("tables/")
 
-    run(lines_of("Make a test copy", URL=site.target.as_uri())[0])
+    run(lines_of(block("make-test-copy"), URL=site.target.as_uri())[0])
     for file in damaged:
         shutil.copy(next(Path("test-copy").rglob(file.name)), file)
 
@@ -208,7 +209,7 @@ def test_a_wrong_payment_is_found_and_reversed(site):
     run("raftpay check")
     period = {"2026-01-31T09:00Z": "2000-01-01T00:00Z", "2026-01-31T09:05Z": "2200-01-01T00:00Z"}
 
-    (listing,) = lines_of("A payment was wrong", DIR=site.data("n1"), **period)
+    (listing,) = lines_of(block("list-wrong-payments"), DIR=site.data("n1"), **period)
     assert "wrong,operator" in run(listing)
     run("raftpay account unfreeze bank")
     run("raftpay transfer --reverse wrong --id undo-wrong")

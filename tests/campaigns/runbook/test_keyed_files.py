@@ -9,6 +9,7 @@ import pytest
 from raftpay import Account, AccountFlag
 from tests.campaigns.runbook.deployment import DEADLINE_S, RAFTPAY, connect, lines_of, run, wait_for_status, wait_until
 from tests.campaigns.runbook.lazy_sites import FREQUENT_SNAPSHOTS, restore_without_history
+from tests.manual import block
 
 pytestmark = pytest.mark.long
 
@@ -89,7 +90,7 @@ def test_keys_that_a_recovery_has_lost_are_paid_once_after_reconcile(site):
     assert finish(start("march.csv", "march", *NEW)) == (0, 5, 0)
     site.stop_old_cluster()
     site.bring_back_backup()
-    for line in lines_of("Restore on your own machine", URL=site.target.as_uri()):
+    for line in lines_of(block("restore-here"), URL=site.target.as_uri()):
         run(line)
     site.start_and_open()
     write("early.csv", STAFF[:12])
@@ -101,7 +102,7 @@ def test_keys_that_a_recovery_has_lost_are_paid_once_after_reconcile(site):
     assert finish(start("early.csv", "january")) == (0, 2, 10)
     write("march again.csv", STAFF[:3])
     assert finish(start("march again.csv", "march", *NEW)) == (0, 3, 0)
-    (reconcile,) = lines_of("Reconcile")
+    (reconcile,) = lines_of(block("reconcile"))
     run(f"{reconcile} --yes")
 
     write("all.csv", STAFF[:21])

@@ -13,6 +13,7 @@ import pytest
 from raftpay import BooksRestored, Transfer
 from raftpay.admin.probe import is_listening
 from tests.campaigns.runbook.deployment import RAFTPAY, connect, lines_of, run, said, wait_for_status, wait_until
+from tests.manual import block
 
 pytestmark = pytest.mark.long
 
@@ -46,7 +47,7 @@ def test_after_all_disks_are_lost_the_backup_is_restored_and_senders_repeat(make
     site.stop_old_cluster()
     site.bring_back_backup()
 
-    for line in lines_of("Restore on your own machine", URL=site.target.as_uri()):
+    for line in lines_of(block("restore-here"), URL=site.target.as_uri()):
         run(line)
     site.start_and_open()
     site.repeat_and_waive("lost")
@@ -75,14 +76,14 @@ def test_one_disk_is_recovered_the_others_reconciled_and_the_callers_admitted(si
         site.stop_old_cluster()
         site.bring_back_backup()
 
-        for line in lines_of("Recover from the surviving disks"):
-            run(line)
+        run(block("recover-plan").splitlines()[0].removeprefix("$ "))
+        run(block("recover-apply"))
         site.start_and_open()
         wait_for_status("writes_not_admitted", "loss_open")
         with pytest.raises(BooksRestored):
             program.create_transfer(Transfer("python-2", "bank", "ann", 9))
     assert pay_over_http(site, "http-2") == 409
-    (reconcile,) = lines_of("Reconcile")
+    (reconcile,) = lines_of(block("reconcile"))
     run(f"{reconcile} --yes")
     run("raftpay admit --yes")
 
@@ -101,10 +102,10 @@ def test_a_mistake_is_undone_and_the_good_payments_come_back(site):
     site.wait_for_receiver()
     site.stop_old_cluster()
 
-    for line in lines_of("Restore on your own machine", URL=site.target.as_uri()):
+    for line in lines_of(block("restore-here"), URL=site.target.as_uri()):
         run(f"{line} --before wire-17")
     site.start_and_open()
-    (reconcile,) = lines_of("After undoing a mistake", URL=site.target.as_uri())
+    (reconcile,) = lines_of(block("reconcile-without-mistakes"), URL=site.target.as_uri())
     run(f"{reconcile} --yes")
     site.repeat_and_waive()
 
@@ -114,7 +115,7 @@ def test_a_mistake_is_undone_and_the_good_payments_come_back(site):
 
 def test_a_test_copy_takes_payments_that_nobody_else_sees(site):
     try:
-        for line in lines_of("Make a test copy", URL=site.target.as_uri()):
+        for line in lines_of(block("make-test-copy"), URL=site.target.as_uri()):
             subprocess.run([*RAFTPAY, *line.split()[1:]], check=True)  # `up --detach` outlives its process.
         run("raftpay transfer bank ann 1.00 --id test --config test-copy/cluster.toml")
     finally:

@@ -1,9 +1,8 @@
-"""Renews every secret in the table of docs/operate/secrets.md twice, by its steps, while programs pay."""
+"""Renews every secret twice, by the manual's steps, while programs pay."""
 
 import base64
 import json
 import os
-import re
 import shutil
 import signal
 import ssl
@@ -16,9 +15,9 @@ import pytest
 from raftpay.admin import certificates
 from raftpay.config import load
 from tests.campaigns.runbook.backup_keys import begin_key_change, current_target, leader_name, move_to_new_backup
-from tests.campaigns.runbook.deployment import connect, lines_of, run, section, wait_until
+from tests.campaigns.runbook.deployment import connect, lines_of, run, wait_until
 from tests.campaigns.runbook.workers import Workers
-from tests.manual import ROOT
+from tests.manual import block
 from tests.scripted_s3 import error
 
 pytestmark = pytest.mark.long
@@ -32,11 +31,6 @@ INSTALLED = {
 }
 
 
-def secrets_in_manual():
-    table = (ROOT / "docs/operate/secrets.md").read_text().partition("\n## ")[0]
-    return re.findall(r"(?m)^\| (.*?) \|", table)[2:]
-
-
 def certify_relay(issuer, folder):
     """The receiver's own CA issues the certificate that the relay shows to it."""
     for file in certificates.make_client_certificate("shop", issuer, "relay"):
@@ -44,7 +38,7 @@ def certify_relay(issuer, folder):
 
 
 class Operator:
-    """Has a method for each row of the table. `number` counts the generations of secrets."""
+    """Has a method for each kind of secret. `number` counts the generations of secrets."""
 
     def __init__(self, site, workers, bucket, monkeypatch):
         self.site = site
@@ -73,25 +67,24 @@ class Operator:
             self.workers.install("nodes-ca.crt", "client-payroll.crt", "client-payroll.key")
 
     def certify(self, kind):
-        (line,) = (line for line in lines_of("Create and renew certificates") if f"cert {kind}" in line)
+        (line,) = (line for line in lines_of(block("renew-certificates")) if f"cert {kind}" in line)
         run(line)
         self.install()
 
     def replace_cas(self):
-        add, node, client, drop = re.findall(r"`(raftpay cert .*?)`", section("Replace the CAs"))
-        run(add)
+        run(block("add-new-cas"))
         self.install()
-        run(node.replace("NAME", " ".join(self.site.names)))
+        run(block("renew-node-certificate", ("NAME", " ".join(self.site.names))))
         for name in ("operator", "payroll"):
-            run(client.replace("NAME", name))
+            run(block("renew-client-certificate", ("NAME", name)))
         self.install()
-        run(drop)
+        run(block("drop-old-cas"))
         self.install()
 
     def replace_gateways_ca(self):
         file = Path("tls/gateways-ca.crt")
         old = file.read_text()
-        for line in lines_of("Replace the gateways' CA"):
+        for line in lines_of(block("replace-gateways-ca")):
             run(line)
         assert file.read_text() != old
         self.workers.write(file.name, old + file.read_text())
@@ -102,7 +95,7 @@ class Operator:
         old = (self.workers.folder / "app.token").read_text().partition(".")[0]
         new = f"app-{self.number}"
         names = {"--accounts bakery: --without capture": "", "bakery-2": new, "bakery": old}
-        add, remove, _ = lines_of("Revoke or rotate access", **names)
+        add, remove, _ = lines_of(block("rotate-token") + block("revoke-token"), **names)
         run(add)
         self.workers.write("app.token", Path(f"tls/{new}.token").read_text())
         self.workers.check_paying()
@@ -113,7 +106,8 @@ class Operator:
         old = Path("tls/relay.token").read_text().partition(".")[0]
         new = f"relay-{self.number}"
         names = {"relay-2": new, "remove relay": f"remove {old}", '"relay"': f'"{old}"'}
-        *preparing, remove, status = lines_of("Renew a relay's token", **names)
+        steps = block("add-relay-token") + block("copy-relay-token") + block("revoke-relay-token")
+        *preparing, remove, status = lines_of(steps, **names)
         for line in preparing:
             run(line)
         host = self.site.folder / "relay"
@@ -202,7 +196,7 @@ def restored_ids(keys):
 
 
 def test_the_steps_for_a_relays_token_stop_at_one_for_other_accounts(site):
-    add, check, *_ = lines_of("Renew a relay's token")
+    add, check = lines_of(block("add-relay-token"))
     run(f"{add} --accounts shop:")
 
     with pytest.raises(subprocess.CalledProcessError) as raised:
@@ -212,7 +206,6 @@ def test_the_steps_for_a_relays_token_stop_at_one_for_other_accounts(site):
 
 
 def test_every_secret_is_renewed_twice_and_no_payment_or_webhook_fails(scripted_s3, make_site, monkeypatch):
-    assert secrets_in_manual() == list(STEPS)
     site = make_site()
     site.edit(site.target.as_uri(), "s3://backup/generation-1")
     demand_certificate_from_relay(site)

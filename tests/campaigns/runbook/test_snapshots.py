@@ -11,6 +11,7 @@ import pytest
 from raftpay.config import load
 from raftpay_cli.exits import ExitCode
 from tests.campaigns.runbook.deployment import attempt, lines_of, run, said, succeed, wait_for_status, wait_until
+from tests.manual import block
 
 pytestmark = pytest.mark.long
 
@@ -36,7 +37,7 @@ def roll_back(site, *names):
 def recover(site, *names):
     directories = {"n1-old n2-old n3-old": " ".join(f"{name}-old" for name in names or site.names)}
     key = {} if site.target else {" --identity backup.identity": ""}
-    plan, apply = lines_of(HEADING, **directories, **key)
+    plan, apply = lines_of(block("recover-from-snapshots"), **directories, **key)
     run(plan)
     printed = succeed(apply).stderr
     site.start_and_open()
@@ -122,13 +123,13 @@ def put_back_own_disk(site, name):
 
 
 def latest_transfers(directory):
-    query, *_ = lines_of("The log has forked", DIR=directory)
+    query, *_ = lines_of(block("compare-forked-logs"), DIR=directory)
     return run(query)
 
 
 def compared_rows(directory):
     rows = set()
-    for query in lines_of("The log has forked", DIR=directory):
+    for query in lines_of(block("compare-forked-logs"), DIR=directory):
         done = succeed(f"{query} --format csv")
         assert "left out" not in done.stderr
         rows.update(done.stdout.splitlines())
@@ -136,7 +137,7 @@ def compared_rows(directory):
 
 
 def drop_stray_copy(site, name):
-    (rebuild,) = lines_of("Drop a stray copy", n3=name, **{"/var/lib/raftpay": site.folder / name})
+    (rebuild,) = lines_of(block("drop-stray-copy"), n3=name, **{"/var/lib/raftpay": site.folder / name})
     run(rebuild)
 
 
@@ -325,7 +326,7 @@ def test_a_loss_stays_open_while_an_ignored_backup_has_more(site):
     run("raftpay recover plan n3-old --identity backup.identity")
     run("raftpay recover apply recovery-plan.json --identity backup.identity --ignore-backup")
     site.start_and_open()
-    (reconcile,) = lines_of("Reconcile")
+    (reconcile,) = lines_of(block("reconcile"))
 
     config = load(Path("cluster.toml"))
     addresses = " ".join(f"--address {address}" for address in config.client_addresses)

@@ -10,6 +10,7 @@ import pytest
 from raftpay_cli.exits import ExitCode
 from tests.campaigns.runbook.backup_keys import begin_key_change, is_verified, make_backup_keys, move_to_new_backup
 from tests.campaigns.runbook.deployment import attempt, lines_of, run, wait_for_status, wait_until
+from tests.manual import block
 
 pytestmark = pytest.mark.long
 
@@ -27,7 +28,9 @@ def test_a_stolen_token_is_revoked_and_its_payment_found_and_reversed(site):
     run("raftpay --certificate tls/shop.token transfer bank ann 5.00 --id theft")
     run("raftpay check")
 
-    printed = [run(line) for line in lines_of("A token is stolen", DIR=site.folder / "n1/data-n1", ID="theft")]
+    steps = block("revoke-stolen-token") + block("replace-stolen-token") + block("audit-stolen-token")
+    steps += block("list-stolen-payments") + block("reverse-payment")
+    printed = [run(line) for line in lines_of(steps, DIR=site.folder / "n1/data-n1", ID="theft")]
 
     assert "remove_access shop" in printed[2]
     assert "theft" in printed[3]
@@ -42,7 +45,9 @@ def test_a_compromised_node_is_locked_out_and_replaced_while_payments_go_on(site
     assert attempt(with_its_key).exit_code == ExitCode.OK
     site.kill("n2")
 
-    for number, line in enumerate(lines_of("A node is compromised", HOST="127.0.0.5")):
+    steps = block("compromised-add-cas") + block("compromised-renew-certificates") + block("compromised-drop-old-cas")
+    steps += block("compromised-replace-node") + block("compromised-check")
+    for number, line in enumerate(lines_of(steps, HOST="127.0.0.5")):
         run(line)
         if " cert " in line:
             copy_and_reload(site, "n1")

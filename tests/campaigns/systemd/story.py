@@ -97,7 +97,7 @@ class Story:
 
     def follow_the_pages_after_deploy(self) -> None:
         """The payer uses the token of deploy.md, so the story ends here if a later page revokes that."""
-        do(guide.access_page() + guide.backup_upkeep(), self._site)
+        do(guide.manage_access() + guide.backup_upkeep(), self._site)
         print(run("ssh", host_of("n3"), f"set -e\n{guide.rebuild_n3()}"))
         self._wait_until_ready("n3")
         do(guide.pause(), self._site)

@@ -19,6 +19,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from raftpay_cli.settings import CliSettings
 from tests.cli.usage import assert_usage_error
+from tests.manual import block
 
 pytestmark = pytest.mark.medium
 
@@ -115,8 +116,7 @@ def test_a_machine_is_replaced_as_the_guide_says_after_the_cas_were(
         assert raftpay("cert", *line.split()).exit_code == ExitCode.OK
     with (pay / "cluster.toml").open("a") as file:
         file.write('[nodes.n6]\npeer = "host6:7101"\nclient = "host6:7201"\ndata = "data-n6"\njoins = true\n')
-    blocks = (Path(__file__).parents[3] / "docs" / "operate" / "members.md").read_text().split("```")[1::2]
-    (steps,) = [block.partition("\n")[2] for block in blocks if "raftpay cert node n6" in block]
+    steps = block("make-host-folder")
 
     subprocess.run(["/bin/sh", "-ec", steps.replace("raftpay ", f"{sys.executable} -m raftpay_cli ")], check=True)
 
