@@ -452,7 +452,7 @@ class Journal:
         if index == self.last_index + 1:
             return
         segment = self._segment_of(index)
-        with self._sync_gate.exclusive():
+        with self._sync_gate.lock:
             try:
                 self._truncate(segment, index)
             except StorageError as error:
@@ -532,7 +532,7 @@ class Journal:
             first_index=index + 1,
             previous_term=term,
         )
-        with self._sync_gate.exclusive():
+        with self._sync_gate.lock:
             try:
                 self._allocator.cancel()
                 self._create_reset_segment(header)
@@ -721,7 +721,7 @@ class Journal:
     def close(self) -> None:
         """Close the files without syncing. This waits for a running sync, and a job that has not started fails."""
         self._allocator.cancel()
-        with self._sync_gate.exclusive():
+        with self._sync_gate.lock:
             self._jobs.clear()
             self._release_removed_files()
             for segment in self._segments:

@@ -4,10 +4,8 @@ import errno
 import fcntl
 import mmap
 import os
-import sys
 from contextlib import suppress
 from math import ceil
-from types import BuiltinFunctionType
 from typing import Final
 
 # These errors mean that data is unreadable: the medium failed, or the file system found a wrong checksum.
@@ -22,11 +20,6 @@ def sync_file(fd: int) -> None:
     if not _try_full_sync(fd):
         sync = getattr(os, "fdatasync", os.fsync)
         sync(fd)
-
-
-def is_sync_plain() -> bool:
-    """Return whether `sync_file` only calls Linux's fdatasync. This is False if fault injection has wrapped it."""
-    return sys.platform == "linux" and type(vars(os).get("fdatasync")) is BuiltinFunctionType
 
 
 def sync_folder(fd: int) -> None:

@@ -1,6 +1,5 @@
 """The compiled part of the ledger. The other tests of this room use it, too, unless RAFTPAY_PURE is set."""
 
-import os
 from array import array
 from datetime import date
 from itertools import compress, groupby, product
@@ -474,13 +473,3 @@ def test_the_requests_of_an_unlimited_caller_are_not_screened() -> None:
     request = msgspec.Raw(msgspec.msgpack.encode(CreateTransfers([Transfer("t", "a", "b", 1)], "ann")))
 
     assert Ledger().screen(request, "ann", ()) is None
-
-
-def test_the_thread_that_syncs_raises_if_its_orders_end_without_a_stop() -> None:
-    orders, other_end = os.pipe()
-    os.close(other_end)
-    try:
-        with pytest.raises(BrokenPipeError, match="syncs the journal"):
-            native.syncing.serve_syncs(orders, -1)
-    finally:
-        os.close(orders)

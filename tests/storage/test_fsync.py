@@ -1,4 +1,4 @@
-"""The thread that syncs a real journal: each job is reported once, with the truth, whoever runs it."""
+"""The thread that syncs a real journal: each job is reported once, with the truth."""
 
 import asyncio
 import os
@@ -8,14 +8,11 @@ from contextlib import asynccontextmanager, closing
 
 import pytest
 
-from raftpay import native
 from raftpay.errors import StorageError
 from raftpay.storage.disk import RealDisk
-from raftpay.storage.fsync import SyncJob, SyncThread
+from raftpay.storage.fsync import SyncThread
 from raftpay.storage.journal import Journal
 from tests.storage.journal_model import TINY
-
-IS_COMPILED = native.IS_COMPILED and sys.platform == "linux"
 
 
 @pytest.fixture
@@ -29,20 +26,6 @@ def journal(tmp_path):
 @pytest.fixture(params=["asyncio", "uvloop"])
 def run(request):
     return pytest.importorskip(request.param).run
-
-
-@pytest.fixture(params=["as installed", "without compiled code"])
-def either_thread(request, monkeypatch):
-    if request.param == "without compiled code":
-        monkeypatch.setattr(native, "IS_COMPILED", False)
-
-
-@pytest.fixture
-def in_python(monkeypatch):
-    """The jobs that Python has run."""
-    jobs, run = [], SyncJob.run
-    monkeypatch.setattr(SyncJob, "run", lambda job: jobs.append(job) or run(job))
-    return jobs
 
 
 @asynccontextmanager
@@ -63,7 +46,7 @@ async def syncing(journal):
         await asyncio.sleep(0)
 
 
-def test_usual_jobs_need_no_python_and_those_of_a_new_segment_do(journal, run, in_python):
+def test_each_job_makes_its_entries_durable_and_is_reported_once(journal, run):
     async def scenario():
         async with syncing(journal) as (submit, reports):
             for number in range(60):
@@ -78,16 +61,14 @@ def test_usual_jobs_need_no_python_and_those_of_a_new_segment_do(journal, run, i
                     == job.mirror_write.data
                 )
                 assert journal.complete_sync(job) == journal.last_index
-                assert (job in in_python) == (job.syncs_folder or len(job.segments) > 1 or not IS_COMPILED)
         assert reports.empty()
 
     run(scenario())
-    assert len(in_python) >= 12
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="others may sync /dev/null")
 @pytest.mark.parametrize("is_mirror", [False, True], ids=["segment", "mirror"])
-def test_a_failed_fsync_is_reported_and_final(journal, run, either_thread, is_mirror):
+def test_a_failed_fsync_is_reported_and_final(journal, run, is_mirror):
     file = journal.mirror_file if is_mirror else journal.segments[-1].file
 
     async def scenario():
@@ -104,14 +85,12 @@ def test_a_failed_fsync_is_reported_and_final(journal, run, either_thread, is_mi
     run(scenario())
 
 
-@pytest.mark.skipif(not IS_COMPILED, reason="a job of Python holds a lock instead")
-def test_a_truncation_waits_for_the_running_fsync_which_is_still_reported_once(journal, run):
+def test_a_job_that_a_truncation_overtakes_is_still_reported_once(journal, run):
     async def scenario():
         async with syncing(journal) as (submit, reports):
             for _ in range(5):
                 job = submit()
                 journal.truncate_from(journal.last_index)
-                assert job.is_done
                 assert await reports.get() == (job, None)
                 assert journal.complete_sync(job) == 1
         assert reports.empty()
@@ -134,7 +113,7 @@ def test_a_wrapped_fdatasync_is_called(journal, run, monkeypatch):
     run(scenario())
 
 
-def test_a_stop_reports_the_running_job_and_leaves_no_thread_and_no_file(journal, run, either_thread):
+def test_a_stop_reports_the_running_job_and_leaves_no_thread_and_no_file(journal, run):
     async def scenario():
         threads, before = set(threading.enumerate()), os.listdir("/dev/fd")
         async with syncing(journal) as (submit, reports):

@@ -1,3 +1,0 @@
-"""Type stubs for syncing.pyx, whose docstrings say what each name does."""
-
-def serve_syncs(orders: int, outcomes: int) -> None: ...
