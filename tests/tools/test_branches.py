@@ -9,7 +9,7 @@ import pytest
 
 from tools.branches.__main__ import PACKAGES, ROOT
 from tools.branches.measurement import Measurement
-from tools.branches.probes import Kind, ProbeList, cython_with_probes, python_with_probes
+from tools.branches.probes import Kind, ProbeList, python_with_probes
 
 RULES = '''"""Rules."""
 from __future__ import annotations
@@ -40,22 +40,12 @@ def unused():
     return 0
 '''
 CALLS = "from bank.rules import *; print(sign(0), first([7]), kind(1), kind([]), sign.__doc__, flush=True)"
-COMPILED = """def first_even(numbers):
-    cdef int number, found = 0
-    for number in numbers:
-        if number < 0:  # Never.
-            return -1
-        elif number % 2 == 0:
-            found = number
-            break
-    return found
-"""
 
 
-def missed_by_a_killed_process(root, name, source, calls, printed):
+def missed_by_a_killed_process(root, source, calls, printed):
     (root / "bank").mkdir()
     (root / "bank/__init__.py").touch()
-    (root / "bank" / name).write_text(source)
+    (root / "bank/rules.py").write_text(source)
     measurement = Measurement(root, root / "measurement")
     measurement.prepare(["bank"])
     command = [sys.executable, "-c", f"{calls}; import os; os.kill(os.getpid(), 9)"]
@@ -68,7 +58,7 @@ def missed_by_a_killed_process(root, name, source, calls, printed):
 
 @pytest.mark.usefixtures("processes")
 def test_a_killed_process_has_missed_the_branches_that_coverage_py_finds(tmp_path):
-    missed = missed_by_a_killed_process(tmp_path, "rules.py", RULES, CALLS, "0 5 number 0 The sign.\n")
+    missed = missed_by_a_killed_process(tmp_path, RULES, CALLS, "0 5 number 0 The sign.\n")
 
     assert missed == [(5, "TRUE"), (7, "FALSE"), (11, "FINISHED"), (19, "TRUE"), (24, "CAUGHT"), (26, "CALLED")]
     traced = f"""if True:
@@ -95,16 +85,6 @@ def test_probes_still_work_while_python_shuts_down(tmp_path):
 
 
 @pytest.mark.long
-def test_a_killed_process_has_missed_branches_of_compiled_code(tmp_path, monkeypatch):
-    monkeypatch.setenv("CFLAGS", "-O0")
-    calls = "from bank.rules import *; print(first_even([1, 4, 5]), flush=True)"
-
-    missed = missed_by_a_killed_process(tmp_path, "rules.pyx", COMPILED, calls, "4\n")
-
-    assert missed == [(3, "FINISHED"), (4, "TRUE")]
-
-
-@pytest.mark.long
 def test_each_branch_that_coverage_py_knows_in_the_core_has_a_probe():
     import coverage  # noqa: PLC0415  `make test` does not install it
 
@@ -119,12 +99,3 @@ def test_each_branch_that_coverage_py_knows_in_the_core_has_a_probe():
         # To coverage.py a class whose body is on the same line has two ways on.
         expected = {line for line in reference.branch_stats(str(path)) if not lines[line - 1].startswith("class ")}
         assert {probe.line for probe in probes if probe.kind.is_branch} == expected, path
-
-
-def test_a_branch_of_compiled_code_that_cannot_get_a_probe_is_refused():
-    with pytest.raises(ValueError, match=r"rules\.pxi:2: expected the whole `if` on this line"):
-        cython_with_probes("x = 1\nif x: x = 2\n", "rules.pxi", ProbeList())
-    sources = list((ROOT / "raftpay/native").rglob("*.p[xy][ix]"))
-    assert sources
-    for path in sources:
-        cython_with_probes(path.read_text(), path.name, ProbeList())

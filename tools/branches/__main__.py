@@ -4,7 +4,8 @@
     python -m tools.branches run COMMAND ...  adds what this command and its children reach
     python -m tools.branches report           lists what none has reached, then the share of each package
 
-Prepare again after each change to the code: a file that has changed runs without probes.
+Prepare again after each change to the code: a file that has changed runs without probes. So does a
+compiled module, so run the tests of the typed modules with RAFTPAY_PURE=1 as well.
 """
 
 import argparse
@@ -17,9 +18,7 @@ from tools.branches.measurement import Measurement
 from tools.branches.probes import Probe
 
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGES = [
-    f"raftpay/{name}" for name in ("native", "raft", "storage", "replica", "ledger", "failover", "server/writes")
-]
+PACKAGES = [f"raftpay/{name}" for name in ("raft", "storage", "replica", "ledger", "failover", "server/writes")]
 
 
 def share(probes: list[Probe], reached: dict[Probe, bool], what: str) -> str:
@@ -55,8 +54,6 @@ def main() -> None:
     arguments = parser.parse_args()
     measurement = Measurement(ROOT, ROOT / ".venv-branches")
     if arguments.action == "prepare":
-        # It compiles sooner than with the usual -O3.
-        os.environ.setdefault("CFLAGS", "-O1")
         measurement.prepare(PACKAGES)
     elif arguments.action == "run":
         os.execvpe(arguments.command[0], arguments.command, os.environ | measurement.environment)

@@ -1,11 +1,10 @@
-"""Puts probes into Python and Cython source. A probe sets one byte of a file that all processes map into memory.
+"""Puts probes into Python source. A probe sets one byte of a file that all processes map into memory.
 
-A branch is what it is for coverage.py: one of the two ways on from an `if`, `elif`, `while`, `for` or `case`. In
-Python, functions and `except` clauses get a probe too.
+A branch is what it is for coverage.py: one of the two ways on from an `if`, `elif`, `while`, `for` or `case`.
+Functions and `except` clauses get a probe too.
 """
 
 import ast
-import re
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
@@ -49,29 +48,9 @@ if not hasattr(builtins, "__reached__"):
         builtins.__reached__ = mmap.mmap(file.fileno(), 0)
     builtins.__seen__ = [0] * len(__reached__)
 """
-CYTHON_MAPPING = '''
-cdef extern from *:
-    """
-    #include <fcntl.h>
-    #include <sys/mman.h>
-    #include <unistd.h>
-    static char *probe_bytes;
-    __attribute__((constructor)) static void map_probe_bytes(void) {{
-        int file = open("{path}", O_RDWR);
-        probe_bytes = mmap(0, lseek(file, 0, SEEK_END), PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
-        close(file);
-    }}
-    static inline int probe_reached(int number, int value) {{
-        if (!probe_bytes[number]) probe_bytes[number] = 1;
-        return value;
-    }}
-    """
-    bint probe_reached(int number, bint value) noexcept nogil
-'''
-CYTHON_BRANCH = re.compile(r"(?P<indent> *)(?P<keyword>if|elif|while|for) (?P<rest>.*?)(?P<colon>:)?( +#.*)?")
 
 
-def python_with_probes(source: str, file: str, probes: ProbeList, reached: Path, prelude: str = "") -> ast.Module:
+def python_with_probes(source: str, file: str, probes: ProbeList, reached: Path) -> ast.Module:
     """Returns the module with probes that write to `reached`. All statements keep their line numbers."""
     module = ast.parse(source)
     for node in list(ast.walk(module)):
@@ -80,7 +59,7 @@ def python_with_probes(source: str, file: str, probes: ProbeList, reached: Path,
     start = next((place for place, one in enumerate(module.body) if not must_be_first(one)), len(module.body))
     # The module keeps its own references, because Python resets the builtins before the last objects are finalized.
     references = "__reached__ = __reached__; __seen__ = __seen__"
-    module.body[start:start] = ast.parse(f"exec({mapping!r}, {{}}); {references}; {prelude}").body
+    module.body[start:start] = ast.parse(f"exec({mapping!r}, {{}}); {references}").body
     return module
 
 
@@ -130,33 +109,3 @@ def is_constant(statement: ast.stmt) -> bool:
 
 def must_be_first(statement: ast.stmt) -> bool:
     return is_constant(statement) or (isinstance(statement, ast.ImportFrom) and statement.module == "__future__")
-
-
-def cython_with_probes(source: str, file: str, probes: ProbeList) -> str:
-    """Returns the source with probes, which need CYTHON_MAPPING in their module. Raises ValueError."""
-    lines = []
-    # The indentation of each `for` that is still open, and the probe of its end.
-    loops: list[tuple[int, int]] = []
-    is_in_string = False
-    for number, line in enumerate([*source.splitlines(), "pass"], 1):
-        is_code = not is_in_string and line.strip() and not line.lstrip().startswith("#")
-        is_in_string ^= line.count('"""') % 2 == 1
-        depth = len(line) - len(line.lstrip())
-        while is_code and loops and depth <= loops[-1][0]:
-            loop_depth, finished = loops.pop()
-            lines += [f"{' ' * loop_depth}else:", f"{' ' * loop_depth}    probe_reached({finished}, 0)"]
-            if depth == loop_depth and line.lstrip().startswith("else:"):
-                line = ""
-        branch = CYTHON_BRANCH.fullmatch(line) if is_code else None
-        if branch is None or branch["rest"] == "True":
-            lines.append(line)
-        elif not branch["colon"]:
-            raise ValueError(f"{file}:{number}: expected the whole `{branch['keyword']}` on this line, and no body")
-        elif branch["keyword"] == "for":
-            lines += [line, f"{branch['indent']}    probe_reached({probes.add(file, number, Kind.ENTERED)}, 0)"]
-            loops.append((depth, probes.add(file, number, Kind.FINISHED)))
-        else:
-            true = f"probe_reached({probes.add(file, number, Kind.TRUE)}, 1)"
-            false = f"probe_reached({probes.add(file, number, Kind.FALSE)}, 0)"
-            lines.append(f"{branch['indent']}{branch['keyword']} {true} if ({branch['rest']}) else {false}:")
-    return "\n".join([*lines[:-1], ""])
