@@ -52,8 +52,9 @@ def unpack_and_translate(sdist: Path) -> Path:
     run("tar", "--extract", "--file", sdist, "--directory", SCRATCH)
     source = SCRATCH / sdist.name.removesuffix(".tar.gz")
     hatch_build.write_constants(source)
-    for module in (source / hatch_build.FOLDER).glob("*.pyx"):
-        hatch_build.translate(module, hatch_build.c_file_of(module))
+    sources = hatch_build.Sources(source)
+    for name, extension in sources.extensions().items():
+        hatch_build.translate(source, sources.modules[name], hatch_build.c_file_of(extension))
     return source
 
 

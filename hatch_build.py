@@ -1,4 +1,4 @@
-"""Compiles raftpay/native/*.pyx beside their sources: for wheels, for an installation in place, and for `make`.
+"""Compiles the modules that raftpay/native/sources.py finds: for wheels, for an installation in place, and for `make`.
 
 Clients and local clusters work without it, so a missing compiler is only a warning.
 """
@@ -6,6 +6,7 @@ Clients and local clusters work without it, so a missing compiler is only a warn
 import ast
 import os
 import re
+import runpy
 import shlex
 import shutil
 import struct
@@ -18,7 +19,6 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from zlib import crc32
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 from packaging.tags import sys_tags
@@ -27,10 +27,11 @@ from packaging.tags import sys_tags
 GLIBC_MINOR_MIN = 17
 FOLDER = Path("raftpay", "native")
 # Read before any thread starts: sysconfig hands out its table while it is still filling it.
-SUFFIX, COMPILER, LINKER = sysconfig.get_config_vars("EXT_SUFFIX", "CC", "LDSHARED")
+COMPILER, LINKER = sysconfig.get_config_vars("CC", "LDSHARED")
 HEADERS = Path(sysconfig.get_path("include"))
-# It is exported, so that no linker drops it as unused.
-STAMP_IN_C = '__attribute__((visibility("default"))) const char stamp_of_{}[] = "{}";\n'
+# Importing it would import raftpay.
+_SOURCES = runpy.run_path(str(Path(__file__).parent / FOLDER / "sources.py"))
+DIRECTIVES, SUFFIX, Sources = _SOURCES["DIRECTIVES"], _SOURCES["SUFFIX"], _SOURCES["Sources"]
 
 
 class NativeBuildHook(BuildHookInterface[Any]):
@@ -57,27 +58,31 @@ def portable_tag(modules: list[Path]) -> str | None:
 def build(root: Path) -> list[Path]:
     """Compiles the modules side by side. Returns all of them, or none after a warning: raftpay uses all or none."""
     write_constants(root)
-    sources = sorted((root / FOLDER).glob("*.pyx"))
-    for module in (root / FOLDER).glob(f"*{SUFFIX}"):
-        if not module.with_name(module.name.removesuffix(SUFFIX) + ".pyx").exists():
-            module.unlink()
-    if outdated := [source for source in sources if is_outdated(source)]:
-        try:
-            compiler = compiler_command()
-            names = ", ".join(source.name for source in outdated)
-            print(f"Compiling {names} with {compiler[0]}. This can take a minute or two.", file=sys.stderr)
-            with ThreadPoolExecutor(os.cpu_count()) as threads:
-                jobs = {threads.submit(compile_module, compiler, source): source for source in outdated}
-                for count, job in enumerate(as_completed(jobs), 1):
-                    job.result()
-                    print(f"[{count}/{len(jobs)}] Compiled {jobs[job].name}.", file=sys.stderr)
-        except (OSError, subprocess.CalledProcessError) as error:
-            for source in filter(is_outdated, outdated):
-                source.with_suffix(SUFFIX).unlink(missing_ok=True)
-            reason = (getattr(error, "stderr", "") or str(error)).strip()
-            print(f"raftpay is not compiled, so it is only fit for clients and development: {reason}", file=sys.stderr)
-            return []
-    return [source.with_suffix(SUFFIX) for source in sources]
+    sources = Sources(root)
+    extensions = sources.extensions()
+    missing = {path: sources.modules[name] for name, path in extensions.items() if not path.exists()}
+    try:
+        if missing:
+            compile_modules(root, missing)
+    except (OSError, subprocess.CalledProcessError) as error:
+        reason = (getattr(error, "stderr", "") or str(error)).strip()
+        print(f"raftpay is not compiled, so it is only fit for clients and development: {reason}", file=sys.stderr)
+        extensions = {}
+    # A running node keeps the extensions that it has loaded.
+    for stale in sources.existing().difference(extensions.values()):
+        stale.unlink()
+    return list(extensions.values())
+
+
+def compile_modules(root: Path, sources: dict[Path, Path]) -> None:
+    """Makes each of these extensions from its source. Raises OSError and CalledProcessError."""
+    compiler = compiler_command()
+    print(f"Compiling with {compiler[0]}. This can take a minute or two.", file=sys.stderr)
+    with ThreadPoolExecutor(os.cpu_count()) as threads:
+        jobs = {threads.submit(compile_module, compiler, root, sources[path], path): path for path in sources}
+        for count, job in enumerate(as_completed(jobs), 1):
+            job.result()
+            print(f"[{count}/{len(jobs)}] Compiled {sources[jobs[job]].relative_to(root)}.", file=sys.stderr)
 
 
 def compiler_command() -> list[str]:
@@ -93,12 +98,6 @@ def compiler_command() -> list[str]:
     if not (HEADERS / "Python.h").exists():
         raise FileNotFoundError(f"{HEADERS} has no Python.h. Install Python's headers, such as Debian's python3-dev")
     return words
-
-
-def parts_of(source: Path) -> list[Path]:
-    """Returns NAME.pyx and the files that it includes."""
-    included = re.findall(r'\ninclude "(.+)"', source.read_text("utf-8"))
-    return [source, *(source.parent / part for part in included)]
 
 
 class Definitions(dict[str, Any]):
@@ -176,50 +175,35 @@ def write_constants(root: Path) -> None:
             path.write_text(text)
 
 
-def is_outdated(source: Path) -> bool:
-    module = source.with_suffix(SUFFIX)
-    return not module.exists() or stamp_of(source).encode() not in module.read_bytes()
+def c_file_of(extension: Path) -> Path:
+    """Returns where build_dist.py keeps the translation for this extension. It fits every version of Python."""
+    return extension.with_name(extension.name.removesuffix(SUFFIX) + ".c")
 
 
-def stamp_of(source: Path) -> str:
-    """Returns the text in a module by which this script and raftpay/native know its sources, without loading it."""
-    return f"raftpay source {crc_of(source):08x}"
-
-
-def crc_of(source: Path) -> int:
-    return crc32(b"".join(path.read_bytes() for path in parts_of(source)))
-
-
-def c_file_of(source: Path) -> Path:
-    """Returns where build_dist.py keeps the translation of exactly this source. It fits every version of Python."""
-    return source.with_suffix(f".{crc_of(source)}.c")
-
-
-def translate(source: Path, target: Path) -> None:
+def translate(root: Path, source: Path, target: Path) -> None:
     """Translates one module to C. Raises CalledProcessError."""
-    command = [sys.executable, "-m", "cython", "-3", str(source), "-o", str(target)]
+    target.parent.mkdir(exist_ok=True)
+    options = ["-3", "--directive", DIRECTIVES, "--include-dir", str(root), "--output-file", str(target)]
+    command = [sys.executable, "-m", "cython", *options, str(source)]
     subprocess.run(command, check=True, capture_output=True, text=True)
 
 
-def compile_module(compiler: list[str], source: Path) -> None:
+def compile_module(compiler: list[str], root: Path, source: Path, extension: Path) -> None:
     """Compiles one module, adding the CFLAGS of the environment. Raises OSError and CalledProcessError."""
-    module = source.with_suffix(SUFFIX)
     # NDEBUG removes the asserts in Python's C headers, not ours. Debug information takes time, and would only refer
     # to a C file that is deleted.
     flags = ["-O3", "-g0", "-fPIC", "-DNDEBUG", "-I", str(HEADERS)]
     flags += shlex.split(os.environ.get("CFLAGS", ""))
-    with tempfile.TemporaryDirectory(dir=source.parent) as folder:
-        translated = c_file_of(source)
+    extension.parent.mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=extension.parent) as folder:
+        translated = c_file_of(extension)
         if not translated.exists():
             translated = Path(folder, "module.c")
-            translate(source, translated)
-        stamp = Path(folder, "stamp.c")
-        stamp.write_text(STAMP_IN_C.format(source.stem, stamp_of(source)))
-        made = Path(folder, module.name)
-        command = [*compiler, *flags, str(stamp), str(translated), "-o", str(made)]
+            translate(root, source, translated)
+        made = Path(folder, extension.name)
+        command = [*compiler, *flags, str(translated), "-o", str(made)]
         subprocess.run(command, check=True, capture_output=True, text=True)
-        # A running node keeps the module that it has loaded.
-        made.replace(module)
+        made.replace(extension)
 
 
 if __name__ == "__main__":

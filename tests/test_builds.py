@@ -35,13 +35,14 @@ def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def stale(clone: Path) -> Path:
-    """An extension whose source includes a file that has changed since. It is the newer of the two files."""
-    source = clone / hatch_build.FOLDER / "paging.pyx"
-    stamp = hatch_build.stamp_of(source)
-    with hatch_build.parts_of(source)[-1].open("a") as included:
-        included.write("# A later commit.\n")
-    source.with_suffix(hatch_build.SUFFIX).write_text(stamp)
-    return source.with_suffix(hatch_build.SUFFIX)
+    """One extension of a build whose sources have changed since."""
+    sources = hatch_build.Sources(clone)
+    sources.built.mkdir(exist_ok=True)
+    for extension in sources.extensions().values():
+        extension.touch()
+    with sorted(sources.modules.values())[0].open("a") as source:
+        source.write("# A later commit.\n")
+    return extension
 
 
 def run(*command: str) -> subprocess.CompletedProcess[str]:
@@ -135,3 +136,26 @@ def test_make_demo_passes_a_stale_extension_by(clone: Path, stale: Path) -> None
 
     assert made.returncode == 0, made.stderr
     assert "run `make compile`" in made.stdout
+
+
+@pytest.mark.parametrize("changed", ["rules.py", "rules.pxd", "cells.pxd", "sizes.pxd", "sizes.pxi"])
+def test_an_extension_is_named_after_all_that_went_into_it(tmp_path: Path, changed: str) -> None:
+    files = {
+        "rules.py": "",
+        "rules.pxd": "from raftpay.ledger cimport (\n    cells,\n)\n",
+        "cells.pxd": "from raftpay.ledger.sizes cimport Index\n",
+        "sizes.pxd": 'include "sizes.pxi"\n',
+        "sizes.pxi": "",
+        "other.py": "",
+        "other.pxd": "",
+    }
+    folder = tmp_path / "raftpay/ledger"
+    folder.mkdir(parents=True)
+    for name, text in files.items():
+        (folder / name).write_text(text)
+    before = hatch_build.Sources(tmp_path).extensions()
+
+    (folder / changed).write_text(files[changed] + "# A later commit.\n")
+
+    after = hatch_build.Sources(tmp_path).extensions()
+    assert [name for name in before if before[name] != after[name]] == ["raftpay.ledger.rules"]

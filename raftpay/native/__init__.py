@@ -1,48 +1,58 @@
-"""The Cython extensions that speed up the ledger and its history on disk.
+"""Loads the compiled modules, and holds those that are written in Cython.
+
+A *typed module* is an ordinary Python file with its C types in a .pxd beside it. hatch_build.py compiles it, and each
+.pyx here, into built/. Importing raftpay installs a hook that loads those extensions in place of the sources: all of
+them, or none. Uncompiled, the same Python runs several times more slowly. RAFTPAY_PURE=1 asks for that.
 
     applying.pyx  applies transfers from the log to the ledger's columns, with commands/, tables/ and rules/
     sealing.pyx   writes those columns to files and indexes them, with indexes/
     paging.pyx    reads rows from those files and from memory into replies, with queries/
-    syncing.pyx   runs the thread that syncs the journal
 
-constants.toml lists the constants that they take from the Python code, and generated/ has their values.
+constants.toml lists the constants that they take from the Python code, and generated/ has their values. Check
+`IS_COMPILED` before using a .pyx that has no stand-in of the same name in Python.
 
-Without them, Python code does the same work several times more slowly. Set RAFTPAY_PURE=1 to switch them off.
-Check `IS_COMPILED` before any use. It is True only if all extensions match their sources and were imported.
-
-A *stale* extension was compiled from other sources, as after `git pull`. It is never imported. A node then refuses to
-start, but importing raftpay does not fail, because clients and the commands of an operator need no extension.
+A *stale* build was compiled from other sources, as after `git pull`. It is never loaded, so it cannot hide an edited
+rule. A node then refuses to start, but importing raftpay does not fail, because clients and the commands of an
+operator need no extension.
 """
 
 import os
-import re
-from importlib.machinery import EXTENSION_SUFFIXES
+import sys
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec, spec_from_file_location
 from pathlib import Path
-from typing import Final
-from zlib import crc32
+from typing import TYPE_CHECKING, Final
 
 from raftpay.errors import ConfigError
+from raftpay.native.sources import Sources
 
-_FOLDER: Final = Path(__file__).parent
+if TYPE_CHECKING:
+    from raftpay.native import applying, paging, sealing
+    from raftpay.native.applying import IdRows, InternedTexts, Names, TextColumn
+else:
+
+    def __getattr__(name: str) -> object:
+        if name in ("IdRows", "InternedTexts", "Names", "TextColumn"):
+            globals()[name] = getattr(import_module(f"{__name__}.applying"), name)
+            return globals()[name]
+        if IS_COMPILED and f"{__name__}.{name}" in _EXTENSIONS:
+            return import_module(f"{__name__}.{name}")
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
-def _is_stale(source: Path) -> bool:
-    """Return whether there is an extension that lacks the stamp of this source and the files that it includes.
+class _ExtensionFinder:
+    """The import hook. Extensions are not kept beside their sources, where any release of raftpay would load them."""
 
-    `stamp_of` in hatch_build.py makes the stamp.
-    """
-    extension = source.with_suffix(EXTENSION_SUFFIXES[0])
-    if not extension.exists():
-        return False
-    parts = [source, *(_FOLDER / part for part in re.findall(r'\ninclude "(.+)"', source.read_text("utf-8")))]
-    crc = crc32(b"".join(path.read_bytes() for path in parts))
-    return b"raftpay source %08x" % crc not in extension.read_bytes()
+    @staticmethod
+    def find_spec(name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        return spec_from_file_location(name, _EXTENSIONS[name]) if name in _EXTENSIONS else None
 
 
 def check_not_stale() -> None:
     if IS_STALE:
         raise ConfigError(
-            f"the compiled ledger in {_FOLDER} is stale: its sources have changed since it was built. Run "
+            f"the compiled ledger in {_SOURCES.built} is stale: its sources have changed since it was built. Run "
             "`make compile` in the clone, or install raftpay again. Without a C compiler, that removes the stale files"
         )
 
@@ -58,13 +68,11 @@ def check_compiled() -> None:
 
 
 _IS_SWITCHED_OFF: Final = bool(os.environ.get("RAFTPAY_PURE"))
-IS_STALE: Final = not _IS_SWITCHED_OFF and any(map(_is_stale, _FOLDER.glob("*.pyx")))
-IS_COMPILED = False
-if not _IS_SWITCHED_OFF and not IS_STALE:
-    try:
-        from raftpay.native import applying, paging, sealing, syncing
-        from raftpay.native.applying import IdRows, InternedTexts, Names, TextColumn
-    except ImportError:
-        pass  # The extensions were not built, or not for this machine, so the Python code is used.
-    else:
-        IS_COMPILED = True
+_SOURCES: Final = Sources(Path(__file__).parents[2])
+_EXISTING: Final = set() if _IS_SWITCHED_OFF else _SOURCES.existing()
+_EXTENSIONS: Final = _SOURCES.extensions() if _EXISTING else {}
+IS_STALE: Final = not _EXISTING.issuperset(_EXTENSIONS.values())
+# The extensions import crc32c, which is installed only with the extra `raftpay[server]`.
+IS_COMPILED = bool(_EXTENSIONS) and not IS_STALE and find_spec("crc32c") is not None
+if IS_COMPILED:
+    sys.meta_path.insert(0, _ExtensionFinder)
