@@ -31,7 +31,7 @@ from tests.conftest import own_cluster
 from tests.manual import PAGES, ROOT, anchor_of, anchors, blocks, make_targets, prose
 from tests.payment_files.scripted_node import Fate, ScriptedNode
 from tools.reference.cli import ENVIRONMENT
-from tools.reference.pages import GENERATORS, generated
+from tools.reference.pages import GENERATED_FILES, generated
 
 cluster = own_cluster
 
@@ -45,7 +45,6 @@ SOURCES: Final = [
     *(path for path in (ROOT / "deploy").rglob("*") if path.is_file()),
     ROOT / "cluster.example.toml",
 ]
-JSON_PAGE: Final = ROOT / "docs/reference/json.md"
 # What a newcomer types, in the order of the table of contents.
 FIRST_PAGES: Final = [
     ROOT / "README.md",
@@ -99,19 +98,11 @@ def resolves(link: str, folder: Path, here: Path) -> bool:
 each_page: Final = pytest.mark.parametrize("page", PAGES, ids=name_of)
 
 
-@pytest.mark.parametrize("page", [page for page in GENERATORS if page != JSON_PAGE], ids=name_of)
+@pytest.mark.parametrize("page", GENERATED_FILES, ids=name_of)
 def test_a_generated_page_is_up_to_date(page: Path) -> None:
     is_current = page.read_text() == generated(page)
 
     assert is_current, "run `make reference`"
-
-
-@pytest.mark.long
-def test_the_page_of_json_has_the_keys_that_commands_print() -> None:
-    """Not those within: whether a list of findings is empty depends on the moment."""
-    outer = re.compile(r"^\| `.*? \| .*? \|", re.MULTILINE)
-
-    assert outer.findall(JSON_PAGE.read_text()) == outer.findall(generated(JSON_PAGE)) != [], "run `make reference`"
 
 
 def test_every_name_of_the_python_reference_imports_from_where_it_says() -> None:

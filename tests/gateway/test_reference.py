@@ -41,8 +41,8 @@ def test_each_read_needs_the_role_that_is_listed(caller_with_role):
 def test_the_example_bodies_are_accepted(caller_with_role):
     payer = caller_with_role("payer")
     page = (ROOT / "docs/reference/http.md").read_text()
-    # A row of the page has "[`METHOD PATH`](link) | `BODY`".
-    examples = re.findall(r"\[`(\w+) (\S+)`\]\S+ \| `(\{.*?\})`", page)
+    # A row of the page has "`METHOD PATH` | `BODY`".
+    examples = re.findall(r"`(\w+) (\S+)` \| `(\{.*?\})`", page)
     for account in ("amy", "shop", "fees"):
         payer.make(f"/v1/accounts/{account}", currency="EUR")
     payer.make("/v1/holds/unwanted", debit_account="amy", credit_account="shop", amount="1")

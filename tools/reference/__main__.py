@@ -1,9 +1,9 @@
-"""`make reference`: rewrite the generated pages of docs/reference, and the generated files of deploy/."""
+"""`make reference`: rewrite the generated files of docs/reference and deploy/."""
 
 from tools.reference import conditions, manifests
-from tools.reference.pages import GENERATORS, generated
+from tools.reference.pages import GENERATED_FILES, generated
 
-for page in GENERATORS:
+for page in GENERATED_FILES:
     page.write_text(generated(page))
 conditions.ALERTS.write_text(conditions.alerts())
 for name in manifests.FILES:

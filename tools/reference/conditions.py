@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from raftpay.health.conditions import CONDITIONS, RUNBOOK, HealthCondition
+from tools.reference.markdown import table
 
 ALERTS = Path(__file__).resolve().parents[2] / "deploy/alerts.yaml"
 HEAD = """\
@@ -56,16 +57,15 @@ def alerts() -> str:
 
 
 def blocks() -> Iterator[str]:
-    titles = {name: row.title.format(node="a node") for name, row in CONDITIONS.items()}
-    titles = {name: title[0].upper() + title[1:] for name, title in titles.items()}
-    yield "| condition | meaning | severity | `status` exits with |\n| --- | --- | --- | --- |\n" + "\n".join(
-        f"| [{name}](#{name}) | {titles[name]} | {severity(row)} | {row.exit_code} |"
-        for name, row in CONDITIONS.items()
+    yield table(
+        ["condition", "severity", "`status` exits with"],
+        [(f"[{name}](#{name})", severity(row), row.exit_code) for name, row in CONDITIONS.items()],
     )
     for name, row in CONDITIONS.items():
+        title = row.title.format(node="a node")
         metrics = ", ".join(f"`{one}`" for one in dict.fromkeys(re.findall(r"raftpay_\w+|\bup\b", expression(name))))
         yield f"## {name}"
-        yield " ".join(filter(None, [f"{titles[name]}.", row.when, row.effect]))
+        yield " ".join(filter(None, [f"{title[0].upper()}{title[1:]}.", row.when, row.effect]))
         yield f"**What to do:** {row.advice.format(node='NAME')}"
         if row.runbook_anchor is not None:
             yield f"The runbook has [the steps](../runbook.md#{row.runbook_anchor})."

@@ -17,19 +17,23 @@ def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     return "\n".join("| " + " | ".join(one_line(str(cell)).replace("|", "\\|") for cell in row) + " |" for row in lines)
 
 
+def names(words: Iterable[str]) -> str:
+    return ", ".join(f"`{word}`" for word in words)
+
+
 def one_line(text: str) -> str:
     return " ".join(text.split())
 
 
-def prose(docstring: str | None, *, has_fields: bool = True) -> str:
-    """Paragraphs are joined into lines, described names become a list, and what click does not rewrap becomes code."""
+def prose(docstring: str | None) -> str:
+    """Paragraphs are joined into lines, described names become a list, and an indented paragraph becomes code."""
     blocks = []
     for paragraph in inspect.cleandoc(docstring or "").split("\n\n"):
-        if paragraph.lstrip().startswith("\b") or paragraph.startswith("  "):
-            blocks.append("```text\n" + paragraph.lstrip("\b").strip("\n") + "\n```")
+        if paragraph.startswith("  "):
+            blocks.append(f"```text\n{paragraph}\n```")
             continue
-        text, *described = _DESCRIBED.split(paragraph) if has_fields else [paragraph]
-        items = [f"- `{names}`: {one_line(what)}" for names, what in zip(described[::2], described[1::2], strict=True)]
+        text, *described = _DESCRIBED.split(paragraph)
+        items = [f"- `{name}`: {one_line(what)}" for name, what in zip(described[::2], described[1::2], strict=True)]
         blocks += [one_line(text), "\n".join(items)]
     return "\n\n".join(filter(None, blocks))
 

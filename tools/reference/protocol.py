@@ -1,4 +1,4 @@
-"""docs/reference/protocol.md: operations, types, flags and result numbers, from the table of operations."""
+"""docs/reference/protocol.md: the operations and types that applications use, and the names of the others."""
 
 from collections.abc import Iterator
 from datetime import date
@@ -9,18 +9,9 @@ from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
 import msgspec
 from msgspec import NODEFAULT, Struct
 
-from raftpay.ledger import (
-    TIME_MAX,
-    AccessResult,
-    AccountFlag,
-    CreateAccountResult,
-    CreateTransferResult,
-    CurrencyTotals,
-    OperatorResult,
-    TransferFlag,
-)
-from raftpay.protocol import OPERATIONS, Operation, Read, RetryKind
-from tools.reference.markdown import members, table
+from raftpay.ledger import TIME_MAX, CurrencyTotals
+from raftpay.protocol import OPERATIONS, Operation, Read, RetryKind, Role
+from tools.reference.markdown import names, table
 
 WORDS: Final = {
     str: "text",
@@ -31,6 +22,10 @@ WORDS: Final = {
     NoneType: "null",
     date: "YYYY-MM-DD",
 }
+# Every client needs these, although a monitor may call them.
+HANDSHAKE: Final = ("log_in", "greet")
+# Only raftpay's own relays and tools need these, although a reader may call them.
+FOR_TOOLS: Final = ("audit_subjects", "losses", "packed_changes", "report_relay")
 SUMS: Final = {name for name, sent in CurrencyTotals("", 0, 0, 0, 0, 0).in_decimal().items() if sent == "0"}
 
 
@@ -58,8 +53,8 @@ class Reference:
         if origin is tuple:
             return f"[{', '.join(map(self.word, parts))}]"
         if isinstance(kind, type) and issubclass(kind, Enum):
-            names = [f" ({choice.name.lower()})" if isinstance(choice, int) else "" for choice in kind]
-            return " or ".join(f"{choice.value}{name}" for choice, name in zip(kind, names, strict=True))
+            labels = [f" ({choice.name.lower()})" if isinstance(choice, int) else "" for choice in kind]
+            return " or ".join(f"{choice.value}{label}" for choice, label in zip(kind, labels, strict=True))
         struct = origin or kind
         if parts:
             return f"{{items: [{self.word(parts[0])} …], cursor: text}}"
@@ -90,6 +85,10 @@ def _consistency(operation: Operation[Any, Any]) -> str:
     return "as `read` says" if operation.reads_ledger else "that node's view"
 
 
+def _is_for_applications(name: str) -> bool:
+    return name in HANDSHAKE or (OPERATIONS[name].role not in (Role.MONITOR, Role.ADMIN) and name not in FOR_TOOLS)
+
+
 def blocks() -> Iterator[str]:
     words = Reference()
     yield "## Operations"
@@ -104,6 +103,7 @@ def blocks() -> Iterator[str]:
                 row.role.value,
             )
             for name, row in OPERATIONS.items()
+            if _is_for_applications(name)
         ],
     )
     rows: list[tuple[str, str]] = []
@@ -115,16 +115,10 @@ def blocks() -> Iterator[str]:
     arrays = [name for name, struct in words.structs.items() if struct.__struct_config__.array_like]
     yield f"{', '.join(arrays)} are arrays of these fields, in order; all other types are maps."
     yield table(["type", "fields"], rows)
-    yield from ("## Account flags", members(AccountFlag), "## Transfer flags", members(TransferFlag))
-    yield "## Result numbers"
-    yield "[Results and flags](results.md) has the class of each, and what to do about it."
-    kinds = {
-        "`create_accounts`": CreateAccountResult,
-        "`create_transfers`, `create_transactions`": CreateTransferResult,
-        "`operate`, `update_account`": OperatorResult,
-        "`add_access`, `remove_access`": AccessResult,
-    }
-    yield table(
-        ["operation", "results"],
-        [(of, ", ".join(f"{int(result)} `{result.wire_name}`" for result in kind)) for of, kind in kinds.items()],
-    )
+    yield "## Operations for operators and tools"
+    yield "The command line and the relay use these. `raftpay/protocol/__init__.py` has their parameters and results."
+    by_role: dict[str, list[str]] = {}
+    for name, row in OPERATIONS.items():
+        if not _is_for_applications(name):
+            by_role.setdefault(row.role.value, []).append(name)
+    yield table(["role", "operations"], [(role, names(operations)) for role, operations in by_role.items()])

@@ -1,4 +1,4 @@
-"""docs/reference/python.md: the public names, from their signatures and docstrings.
+"""docs/reference/python.md: every public name, with the signatures and docstrings of those that applications use.
 
 Signatures are read from the source, because `inspect.signature` prints them differently in each version of Python.
 """
@@ -12,16 +12,23 @@ from typing import Any
 
 import raftpay
 from raftpay import config, pytest_plugin, testing, webhooks
+from raftpay.client.methods.admin import AdminMethods
 from raftpay.ledger import TIME_MAX
 from raftpay.ledger.results import Result
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.timeline import ClusterEvent
-from tools.reference.markdown import members, one_line, prose, table
+from tools.reference.markdown import members, names, one_line, prose, table
 
 # The members of `LocalCluster` with which a test injects faults and watches their effect.
-FOR_TESTS = {
+FOR_TESTS = (
     *("addresses", "names", "address", "probe", "leader", "wait_leader", "wait_ready", "wait", "timeline"),
     *("start_node", "stop_node", "kill", "pause", "resume", "slow", "cure", "wipe", "cut", "heal", "cuts"),
+)
+# The tables of these enums are in results.md, under these anchors.
+IN_RESULTS: dict[type[Enum], str] = {
+    raftpay.AccountFlag: "account-flags",
+    raftpay.TransferFlag: "transfer-flags",
+    raftpay.ResultClass: "result-classes",
 }
 
 
@@ -34,7 +41,9 @@ def blocks() -> Iterator[str]:
     types = [item for item in public if item not in (*clients, *options, *functions, *errors)]
 
     yield "## Clients"
-    yield from _class(raftpay.AsyncClient)
+    for_operators = [name for name in vars(AdminMethods) if not name.startswith("_")]
+    yield from _class(raftpay.AsyncClient, omitted=frozenset(for_operators))
+    yield from ("#### Methods for operators", f"{names(for_operators)}.")
     yield from _class(raftpay.Client, omitted=frozenset(dir(raftpay.AsyncClient)))
     yield "It has the methods of `AsyncClient`, without `await`."
     for kind in options:
@@ -59,8 +68,9 @@ def blocks() -> Iterator[str]:
     yield "## pytest fixtures"
     fixtures = {name: item for name, item in vars(pytest_plugin).items() if name.startswith("raftpay_")}
     yield table(["fixture", "gives"], [(f"`{name}`", item.__doc__) for name, item in fixtures.items()])
-    yield from ("### LocalCluster", "The cluster fixtures give this class, from `raftpay.local.cluster`.")
-    yield from _methods(LocalCluster, frozenset(vars(LocalCluster).keys() - FOR_TESTS))
+    assert vars(LocalCluster).keys() >= set(FOR_TESTS)
+    yield "### LocalCluster"
+    yield f"The cluster fixtures give this class, from `raftpay.local.cluster`. A test may use {names(FOR_TESTS)}."
     yield from _class(ClusterEvent)
 
 
@@ -70,6 +80,10 @@ def _function(function: Any, name: str) -> Iterator[str]:
 
 def _class(kind: type, omitted: frozenset[str] = frozenset()) -> Iterator[str]:
     yield f"### {kind.__name__}"
+    if kind is raftpay.NodeStatus:
+        properties = [name for name, member in vars(kind).items() if isinstance(member, property)]
+        yield f"How a node sees itself and the cluster. It has {names([*kind.__struct_fields__, *properties])}."
+        return
     if issubclass(kind, Exception):
         assert kind.__base__ is not None
         yield f"Subclass of `{kind.__base__.__name__}`."
@@ -80,7 +94,9 @@ def _class(kind: type, omitted: frozenset[str] = frozenset()) -> Iterator[str]:
     yield prose(kind.__doc__)
     if issubclass(kind, Result):
         attributes = [name for name in (*vars(Result), *Result.__annotations__) if not name.startswith("_")]
-        yield f"[Each member](results.md) has {', '.join(f'`{name}`' for name in attributes)}."
+        yield f"[Each member](results.md) has {names(attributes)}."
+    elif issubclass(kind, Enum) and kind in IN_RESULTS:
+        yield f"[Its members](results.md#{IN_RESULTS[kind]}) are {names(kind.__members__)}."
     elif issubclass(kind, Enum):
         yield members(kind)
     else:

@@ -1,4 +1,4 @@
-"""docs/reference/json.md: the keys that commands print with --json, from running them on a local cluster."""
+"""Commands print the keys of json_keys.toml with --json. Scripts rely on them, so a key must not go unnoticed."""
 
 import contextlib
 import io
@@ -7,14 +7,17 @@ import shlex
 import shutil
 import subprocess
 import sys
-import tempfile
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
-from raftpay_cli.root import run
-from tools.reference.markdown import table
+import pytest
 
-# In this order. What is before the bar names the row; a line that begins with it only prepares others.
+from raftpay_cli.root import run
+
+pytestmark = pytest.mark.long
+
+# These run in order. The words before the bar name a table of json_keys.toml, and a line without any prepares others.
 SCRIPT = """
     up | --detach
     found |
@@ -76,30 +79,34 @@ SCRIPT = """
 MAPS = ("metadata", "rejected_by_result", "errors", "latencies", "peers", "found.members")
 
 
-def blocks() -> Iterator[str]:
-    rows = []
-    for name, document in documents():
-        found: dict[str, dict[str, None]] = {}
-        _gather(document, "", found)
-        top, *inner = (f"{f'**{path}**: ' * bool(path)}`{'`, `'.join(keys)}`" for path, keys in found.items() if keys)
-        rows.append((f"`{name}`", top, "<br>".join(inner)))
-    yield table(["command", "keys", "keys of the objects within"], rows)
+def test_commands_print_the_pinned_keys(directory: Path) -> None:
+    pinned = tomllib.loads(Path(__file__).with_name("json_keys.toml").read_text())
+    printed: dict[str, dict[str, set[str]]] = {}
+
+    for name, document in _documents(directory):
+        _gather(document, "", printed.setdefault(name, {}))
+
+    assert printed.keys() == pinned.keys()
+    # Whether an object within is null, or a list of them is empty, depends on the moment.
+    compared = [(name, path) for name in pinned for path in pinned[name] if path in ("", "[]") or path in printed[name]]
+    differences = {(name, path): printed[name][path] ^ set(pinned[name][path].split()) for name, path in compared}
+    assert {place: keys for place, keys in differences.items() if keys} == {}
 
 
-def documents() -> Iterator[tuple[str, object]]:
-    with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
-        target = Path(folder, "target")
-        target.mkdir()
-        Path("pay.csv").write_text("debit_account,credit_account,amount,currency\nbank,ann,1,EUR\nbank,x,2,EUR\n")
-        try:
-            for line in SCRIPT.strip().replace("TARGET", target.as_uri()).splitlines():
-                name, document = line.partition("|")[0].strip(), _document(line.replace("|", ""))
-                if name:
-                    yield name, document
-                for node in ("n1", "n2", "n3") if name == "down" else ():
+def _documents(folder: Path) -> Iterator[tuple[str, object]]:
+    target = folder / "target"
+    target.mkdir()
+    Path("pay.csv").write_text("debit_account,credit_account,amount,currency\nbank,ann,1,EUR\nbank,x,2,EUR\n")
+    try:
+        for line in SCRIPT.strip().replace("TARGET", target.as_uri()).splitlines():
+            name, document = line.partition("|")[0].strip(), _document(line.replace("|", ""))
+            if name:
+                yield name, document
+            if name == "down":
+                for node in ("n1", "n2", "n3"):
                     shutil.move(f"raftpay-data/{node}", f"old/{node}")
-        finally:
-            _document("down")
+    finally:
+        _document("down")
 
 
 def _document(line: str) -> object:
@@ -112,11 +119,15 @@ def _document(line: str) -> object:
     return json.loads(out.getvalue())
 
 
-def _gather(value: object, path: str, found: dict[str, dict[str, None]]) -> None:
+def _gather(value: object, path: str, keys_by_path: dict[str, set[str]]) -> None:
     if isinstance(value, list):
         for inner in value:
-            _gather(inner, f"{path}[]", found)
+            _gather(inner, f"{path}[]", keys_by_path)
+    elif isinstance(value, dict) and path == "balances":
+        # Its keys are the ids of accounts.
+        for inner in value.values():
+            _gather(inner, "balances.*", keys_by_path)
     elif isinstance(value, dict) and not path.endswith(MAPS):
-        found.setdefault(path, {}).update(dict.fromkeys(value))
+        keys_by_path.setdefault(path, set()).update(value)
         for key, inner in value.items():
-            _gather(inner, f"{path}.{key}".lstrip("."), found)
+            _gather(inner, f"{path}.{key}".lstrip("."), keys_by_path)
