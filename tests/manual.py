@@ -11,7 +11,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-PAGES: Final = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES: Final = [
+    page for pattern in ("*.md", "docs/**/*.md", "examples/*/README.md") for page in sorted(ROOT.glob(pattern))
+]
 BLOCK: Final = re.compile(r"^ *```(\w*)(?: name=([a-z\d-]+))?\n(.*?)^ *```$", re.DOTALL | re.MULTILINE)
 
 

@@ -15,12 +15,12 @@ import sys
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 import pytest
 
-from raftpay import Client, OutcomeUnknown, Transfer, config
+from raftpay import config
 from raftpay.health.conditions import CONDITIONS, RUNBOOK
 from raftpay.ledger.types import AUDIT_ACCOUNT
 from raftpay.local.cluster import LocalCluster
@@ -29,7 +29,6 @@ from raftpay_cli.command import DefaultCommandGroup
 from raftpay_cli.root import root
 from tests.conftest import own_cluster
 from tests.manual import PAGES, ROOT, anchor_of, anchors, blocks, make_targets, prose
-from tests.payment_files.scripted_node import Fate, ScriptedNode
 from tools.reference.cli import ENVIRONMENT
 from tools.reference.pages import GENERATED_FILES, generated
 
@@ -49,10 +48,7 @@ SOURCES: Final = [
 FIRST_PAGES: Final = [
     ROOT / "README.md",
     ROOT / "docs/start.md",
-    *(
-        ROOT / f"docs/develop/{name}.md"
-        for name in ("http", "python", "ledger", "outbox", "testing", "cards", "month-end", "recipes", "events")
-    ),
+    *(ROOT / f"docs/develop/{name}.md" for name in ("http", "python", "ledger", "events", "recipes")),
 ]
 # The alerts of 0.12.0 link to these, besides the headings of health conditions.
 RELEASED_LINKS: Final = [
@@ -284,13 +280,6 @@ def test_the_commands_of_a_page_mean_the_same_in_zsh(page: Path) -> None:
         assert "`setopt interactive_comments`" in prose(page), "an interactive zsh takes a comment for arguments"
 
 
-def test_the_recipes_are_shown_as_they_are_in_their_file() -> None:
-    shown = blocks(ROOT / "docs/develop/recipes.md", "py")
-
-    assert shown
-    assert [block for block in shown if block not in (ROOT / "examples/recipes.py").read_text()] == []
-
-
 def check_program(page: Path, folder: Path) -> None:
     program = "\n".join(blocks(page, "python"))
 
@@ -344,14 +333,3 @@ def test_the_commands_of_pages_work_one_after_another_in_one_folder(pages: list[
         subprocess.run([sys.executable, "-m", "raftpay_cli", "down"], cwd=tmp_path, capture_output=True)
 
     assert visited == set(pages)
-
-
-def test_the_loop_that_pays_an_order_ends_if_the_ledger_is_restored_meanwhile() -> None:
-    (example,) = (block for block in blocks(ROOT / "docs/develop/python.md", "python") if "def pay_order" in block)
-    fates = {1: Fate.DROP_AFTER, 2: Fate.RESTORED, 3: Fate.RESTORED}
-    with ScriptedNode(lambda number: fates.get(number, Fate.ANSWER)) as node, Client([node.address]) as client:
-        names: dict[str, Any] = {"client": client, "Transfer": Transfer}  # Any: what a program defines
-        exec(example.partition("\norder = ")[0], names)
-
-        with pytest.raises(OutcomeUnknown, match="An earlier attempt got no answer and may have happened"):
-            names["pay_order"](Transfer("order", "shop", "till", 1))

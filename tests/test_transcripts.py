@@ -11,7 +11,7 @@ from xml.etree import ElementTree
 import pytest
 
 from tests.conftest import own_cluster
-from tests.manual import ROOT, blocks
+from tests.manual import block
 
 pytestmark = pytest.mark.long
 cluster = own_cluster
@@ -37,13 +37,10 @@ def follow(transcript):
 
 
 def test_a_history_is_rehearsed_and_then_imported_at_the_first_try(this_cluster):
-    page = ROOT / "docs/develop/ledger.md"
-    (history,) = blocks(page, "json")
-    (transcript,) = blocks(page, "console")
-    Path("history.jsonl").write_text(history)
+    Path("history.jsonl").write_text(block("import-file"))
 
     try:
-        follow(transcript)
+        follow(block("import-rehearsal"))
     finally:
         run("raftpay down --data rehearsal")
     shutil.rmtree("rehearsal")
@@ -54,9 +51,7 @@ def test_a_history_is_rehearsed_and_then_imported_at_the_first_try(this_cluster)
 
 
 def test_the_sample_message_is_paid_and_answered(this_cluster):
-    (transcript,) = blocks(ROOT / "docs/payment-files/iso20022.md", "console")
-
-    statement = ElementTree.fromstring(follow(transcript))
+    statement = ElementTree.fromstring(follow(block("iso-sample")))
 
     assert ElementTree.parse("town/payments.pain.002.xml").findtext(".//{*}GrpSts") == "ACSC"
     assert statement.findall(".//{*}Ntry")

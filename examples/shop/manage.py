@@ -1,4 +1,4 @@
-"""A Django shop whose database always agrees with the ledger. docs/develop/outbox.md explains the idea.
+"""A Django shop whose database always agrees with the ledger. docs/develop/events.md explains the idea.
 
 It holds the price of an order, captures it with a fee, refunds it, and hears of expiries by webhook. Install Django,
 and run this in its folder. `python manage.py test store` runs its tests against a ledger in memory.

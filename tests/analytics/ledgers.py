@@ -1,9 +1,7 @@
 """A data directory with every kind of row, over several days and segments, and the engines that read its export."""
 
-import re
 from collections import Counter
 from functools import partial
-from pathlib import Path
 
 import duckdb
 import msgspec
@@ -18,9 +16,9 @@ from raftpay.replica.stored import ReplicaOptions, StoredParts, StoredReplica
 from raftpay.server.writes import requests
 from raftpay.storage.directory import DataDirectory
 from tests.history.histories import STORE, run
+from tests.manual import block
 from tests.replica.data_directory import CLUSTER, OPTIONS, write_snapshot
 
-GUIDE = Path(__file__).resolve().parents[2] / "docs/develop/sql.md"
 SIZES = WindowSizes(block_entries=5, segment_entries=20)
 BOOTSTRAP_ID = 7
 DAY = 86_400 * 10**9
@@ -120,16 +118,10 @@ def as_balances(lines):
     return {tuple(line[:3]): tuple(line[3:]) for line in lines if any(line[3:])}
 
 
-def from_guide(title, folder=""):
-    """The SQL that the guide shows under this comment, for an export in that folder."""
-    (statement,) = re.findall(rf"```sql\n-- {title}.*?\n(.*?);\n```", GUIDE.read_text(), re.DOTALL)
-    return statement.replace("'history/", f"'{folder}/")
-
-
 def by_duckdb(folder):
     with duckdb.connect(config={"autoinstall_known_extensions": False, "threads": 1}) as connection:
-        connection.execute(from_guide("DuckDB", folder))
-        return as_balances(connection.execute(from_guide("The trial balance")).fetchall())
+        connection.execute(block("export-duckdb", ("'history/", f"'{folder}/")))
+        return as_balances(connection.execute(block("export-trial-balance")).fetchall())
 
 
 def table(folder, name="transfers"):

@@ -11,7 +11,8 @@ from pyspark.sql import SparkSession
 from raftpay.analytics.export import export, node_source, open_target
 from raftpay.analytics.export_tables import EXPORTED_TABLES
 from raftpay.local.ports import LOOPBACK
-from tests.analytics.ledgers import DAY, ODD, SIZES, START, as_balances, balances_after, from_guide, node
+from tests.analytics.ledgers import DAY, ODD, SIZES, START, as_balances, balances_after, node
+from tests.manual import block
 
 
 def session(folder):
@@ -32,8 +33,8 @@ def main(folder):
     with node_source(node(folder / "n1"), None, SIZES) as source:
         exported = export(source, open_target(str(folder / "history")))
     with session(folder) as spark:
-        spark.sql(from_guide("Spark", folder / "history"))
-        found = as_balances(spark.sql(from_guide("The trial balance")).collect())
+        spark.sql(block("export-spark", ("'history/", f"'{folder}/history/")))
+        found = as_balances(spark.sql(block("export-trial-balance")).collect())
         assert found == balances_after(), found
         first = spark.sql("SELECT day, unix_micros(time), metadata FROM transfers WHERE id = 'paid-0'").collect()
         assert first == [(date(2026, 1, 1), (START + DAY // 2) // 1000 + 1, ODD)], first

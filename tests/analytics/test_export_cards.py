@@ -14,9 +14,10 @@ from raftpay.history.chain_reader import ChainReader
 from raftpay.history.queries import SealedFiles
 from raftpay.ledger import AccountsQuery
 from raftpay.storage.disk import RealDisk
-from tests.analytics.ledgers import balances_of, by_duckdb, from_guide
+from tests.analytics.ledgers import balances_of, by_duckdb
 from tests.history.histories import STORE, run
 from tests.ledger.business_days import DAY, Pair
+from tests.manual import block
 
 pytestmark = pytest.mark.usefixtures("outside_programs")
 
@@ -87,13 +88,13 @@ def test_an_export_has_one_schema_and_the_guides_queries_agree_with_the_ledger(v
 
     assert by_duckdb(tmp_path) == balances_of(pair.ledger.list_accounts(AccountsQuery()).items)
     with duckdb.connect(config={"autoinstall_known_extensions": False, "threads": 1}) as engine:
-        engine.execute(from_guide("DuckDB", tmp_path))
+        engine.execute(block("export-duckdb", ("'history/", f"'{tmp_path}/")))
         described = "SELECT name, type, repetition_type, converted_type FROM parquet_schema(?)"
         (schema,) = {(*engine.execute(described, [str(one)]).fetchall(),) for one in tmp_path.glob("transfers/*/*")}
         assert schema[-1][0] == {1: "credit_credits_posted", 2: "expires_at"}[version]
         holds = [(one.id, one.captured, one.remaining) for one in pair.ledger.lookup_transfers(HOLDS)]
-        assert sorted(engine.execute(from_guide("Holds")).fetchall()) == holds
+        assert sorted(engine.execute(block("export-holds")).fetchall()) == holds
         if version > 1:
             lines = pair.lines(BalancesQuery(depth=1, value_date=JANUARY))
-            found = engine.execute(from_guide("Balances by value date")).fetchall()
+            found = engine.execute(block("export-by-value-date")).fetchall()
             assert sorted(found) == [(line.currency, line.group, line.balance) for line in lines]

@@ -1,4 +1,4 @@
-"""examples/credits.py against the ledger in memory, and with tokens on the cluster of docs/develop/testing.md."""
+"""examples/credits.py against the ledger in memory, and with tokens on the cluster of docs/develop/recipes.md."""
 
 import itertools
 import subprocess
@@ -11,7 +11,7 @@ from examples import credits as prepaid
 from examples.credits import ProviderEvent
 from raftpay import OperatorAction, OutcomeUnknown, Refused
 from raftpay.testing import InMemoryClient, InMemoryLedger
-from tests.manual import ROOT, blocks
+from tests.manual import ROOT, block
 
 JANUARY, FEBRUARY, MARCH = (datetime(2030, month, 1, tzinfo=UTC) for month in (1, 2, 3))
 DAY_S = 86_400
@@ -159,8 +159,7 @@ def test_each_charge_is_in_the_invoice_of_one_month(client):
 
 @pytest.mark.usefixtures("processes")
 def test_the_manuals_test_with_tokens_passes(tmp_path):
-    (code,) = blocks(ROOT / "docs/develop/testing.md", "py")
-    (tmp_path / "test_rights.py").write_text(code)
+    (tmp_path / "test_rights.py").write_text(block("test-with-tokens"))
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     command = [sys.executable, "-m", "pytest", "-q", "--basetemp=tmp", "test_rights.py"]
 

@@ -1,7 +1,8 @@
-"""The code and the commands of docs/develop/frameworks.md, on the real frameworks and a real cluster."""
+"""The code and the commands of examples/frameworks, on the real frameworks and a real cluster."""
 
 import json
 import os
+import shutil
 import signal
 import socket
 import sqlite3
@@ -15,14 +16,13 @@ from uuid import uuid4
 import pytest
 
 from raftpay import Account, AccountFlag, Client, Transfer
-from tests.manual import ROOT, blocks
+from tests.manual import ROOT, block
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("outside_programs")
 
-PAGE = ROOT / "docs/develop/frameworks.md"
 LIMIT_S = 180
-# What the page leaves to its reader. The first digit of an order's id says what is wrong with its payment.
+# What the example leaves to its reader. The first digit of an order's id says what is wrong with its payment.
 OWN_FILES = {
     "orders.py": """
 from ledger import client
@@ -59,7 +59,8 @@ def orders(cluster, tmp_path, monkeypatch):
     """Write the application, and return the orders to pay: two twice each, a declined one and an invalid one."""
     monkeypatch.chdir(tmp_path)
     subprocess.run([sys.executable, "-m", "django", "startproject", "project", "."], check=True)
-    for name, text in (OWN_FILES | {block.split()[1]: block for block in blocks(PAGE, "py")}).items():
+    shutil.copytree(ROOT / "examples/frameworks", tmp_path, dirs_exist_ok=True)
+    for name, text in OWN_FILES.items():
         Path(name).write_text(text)
     monkeypatch.setenv("RAFTPAY_ADDRESSES", ",".join(cluster.addresses))
     for name in ("HOME", "XDG_RUNTIME_DIR"):
@@ -70,7 +71,7 @@ def orders(cluster, tmp_path, monkeypatch):
 
 @contextmanager
 def running(program, options="", files=()):
-    (line,) = (line for line in blocks(PAGE, "sh")[0].splitlines() if line.startswith(program))
+    (line,) = (line for line in block("framework-servers").splitlines() if line.startswith(program))
     command = [Path(sys.executable).with_name(program), *line.split()[1:], *options.split()]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=files, start_new_session=True) as server:
         try:
@@ -140,7 +141,7 @@ def test_a_declined_order_is_paid_once_although_two_workers_see_the_refusal(raft
     client = raftpay_memory
     ann = Account("ann", "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
     assert client.create_accounts([ann, Account("shop", "EUR")])
-    (next_attempt,) = blocks(PAGE, "sql")
+    next_attempt = block("next-attempt")
 
     def pay():
         (attempt,) = database.execute("SELECT attempt FROM orders").fetchone()

@@ -1,24 +1,22 @@
-"""No example of the manual calls an order unpaid because its id already has a payment."""
+"""No example of the manual calls an order unpaid because its id already has a payment, or retries for ever."""
 
 from contextlib import closing
 
 import pytest
 
-from raftpay import Account, Refused, Transfer
-from tests.manual import ROOT, blocks
+from raftpay import Account, Client, OutcomeUnknown, Refused, Transfer
+from tests.manual import block
+from tests.payment_files.scripted_node import Fate, ScriptedNode
 
 
-def definitions(page, function, end, **names):
-    (example,) = (block for block in blocks(ROOT / "docs/develop" / page, "python") if f"def {function}" in block)
-    exec(example.partition(end)[0], names)
+def definitions(code, **names):
+    exec(code, names)
     return names
 
 
 @pytest.mark.parametrize("change", [{"metadata": {"trace": "2"}}, {"reference": "again"}, {"flags": 1 << 14}])
 def test_pay_order(raftpay_memory, change):
-    pay_order = definitions("python.md", "pay_order", "\norder = ", client=raftpay_memory, Transfer=Transfer)[
-        "pay_order"
-    ]
+    pay_order = definitions(block("pay-order"), client=raftpay_memory, Transfer=Transfer)["pay_order"]
     raftpay_memory.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
 
     assert [pay_order(Transfer("unpaid", "a", "nobody", 1)) for _ in range(2)] == [False, False]
@@ -27,8 +25,17 @@ def test_pay_order(raftpay_memory, change):
         pay_order(Transfer("paid", "a", "b", 1, **change))
 
 
+def test_pay_order_ends_if_the_ledger_is_restored_meanwhile():
+    fates = {1: Fate.DROP_AFTER, 2: Fate.RESTORED, 3: Fate.RESTORED}
+    with ScriptedNode(lambda number: fates.get(number, Fate.ANSWER)) as node, Client([node.address]) as client:
+        pay_order = definitions(block("pay-order"), client=client, Transfer=Transfer)["pay_order"]
+
+        with pytest.raises(OutcomeUnknown, match="An earlier attempt got no answer and may have happened"):
+            pay_order(Transfer("order", "shop", "till", 1))
+
+
 def test_the_outbox(raftpay_memory):
-    outbox = definitions("outbox.md", "send_pending", "\nwith Client")
+    outbox = definitions(block("outbox"))
     with closing(outbox["db"]) as db:
         outbox["place_order"](1)
         outbox["send_pending"](raftpay_memory)

@@ -1,4 +1,4 @@
-"""The model's rules for adjusted holds, permanent closing, value dates and periods (docs/develop/cards.md)."""
+"""The model's rules for adjusted holds, permanent closing, value dates and periods (docs/develop/ledger.md)."""
 
 from datetime import UTC, date, datetime, timedelta
 

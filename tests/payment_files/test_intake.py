@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import re
 import resource
 import shlex
 import unicodedata
@@ -22,6 +21,7 @@ from raftpay.ledger import (
 from raftpay.payment_files import Layout, PayOptions, PayRun
 from raftpay.payment_files.register import register_record
 from raftpay.protocol.recovery import LossInfo
+from tests.manual import block
 from tests.payment_files.back_office import DAY_NS, HEADER, Office, new_run
 from tests.payment_files.dialects import workbook
 from tests.payment_files.scripted_node import Fate
@@ -367,12 +367,8 @@ def test_two_commands_at_once_share_the_payments(office: Office) -> None:
 def test_the_commands_of_the_page_do_what_it_says(
     processes, office: Office, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    page = (Path(__file__).parents[2] / "docs" / "payment-files" / "pay.md").read_text()
-    blocks = re.findall(r"^```(\w*)\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
-    # test_keys.py follows the blocks that name a language.
-    lines = [line for language, block in blocks if not language for line in block.splitlines()]
     monkeypatch.chdir(tmp_path)
-    commands = [shlex.split(line, comments=True)[1:] for line in lines]
+    commands = [shlex.split(line)[1:] for line in block("pay-sample").splitlines()]
     commands[0] += ["--accounts", "100", "--payments", "200"]
 
     assert [office.run(words) for words in commands] == [0, 0, 0]

@@ -13,7 +13,7 @@ import xlsxwriter
 from raftpay.errors import ConfigError
 from raftpay.payment_files import Layout, Noun, PayOptions, check_file, pay_file
 from raftpay.payment_files.register import FileRegister
-from tests.manual import ROOT
+from tests.manual import block
 from tests.payment_files.back_office import DAY_NS, HEADER, new_run
 from tests.payment_files.file_reader import events, read, rejections
 from tests.payment_files.scripted_node import Fate
@@ -50,12 +50,10 @@ def test_a_sorted_split_or_longer_file_pays_only_its_new_keys(office, days, name
 
 @pytest.mark.medium
 def test_the_example_of_the_manual_pays_everybody_once(office, monkeypatch, processes):
-    section = (ROOT / "docs/payment-files/pay.md").read_text().partition("## Pay by key")[2].partition("\n## ")[0]
-    table, script = re.findall(r"```\w*\n(.*?)```", section, re.DOTALL)
     monkeypatch.chdir(office.path.parent)
-    office.path.with_name("wages.csv").write_text(table)
+    office.path.with_name("wages.csv").write_text(block("wages-file"))
 
-    for line in script.splitlines():
+    for line in block("pay-by-key").splitlines():
         if line.startswith("raftpay "):
             assert office.run(shlex.split(line, comments=True)[1:]) == 0
         else:

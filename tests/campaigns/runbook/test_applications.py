@@ -9,14 +9,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftpay import Client
 from tests.campaigns.runbook.deployment import connect, lines_of, run, succeed, wait_until
-from tests.manual import ROOT, block, blocks
+from tests.manual import block
 
 pytestmark = pytest.mark.long
-
-OUTBOX_PAGE = ROOT / "docs/develop/outbox.md"
-EVENTS_PAGE = ROOT / "docs/develop/events.md"
 
 
 class EventStore:
@@ -45,8 +41,7 @@ def serve_the_guides_receiver(receiver):
         "apply": lambda event: event.transfer and acts.append(("apply", event.transfer.id)),
         "undo": lambda event: event.transfer and acts.append(("undo", event.transfer.id)),
     }
-    (source,) = blocks(EVENTS_PAGE, "py")
-    exec(source, program)
+    exec(block("webhook-receiver"), program)
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self):
@@ -80,13 +75,12 @@ def test_the_outbox_the_receiver_and_an_import_get_over_a_loss(make_site, caplog
     site.found()
     run("raftpay access add mover --role payer --accounts old: --with backdate --output tls/mover.token")
     shop = {}
-    exec("".join(blocks(OUTBOX_PAGE, "python")), shop)
-    repeat_paid_rows, delete_lineage = blocks(OUTBOX_PAGE, "py")
+    exec(block("outbox") + block("outbox-first-order"), shop)
+    exec(block("outbox-lineage", ("known_lineage())", "known_lineage(), deadline_s=60)")), shop)
 
     def order_and_start_worker(cents):
         shop["place_order"](cents)
-        with Client.from_env(lineage=shop["known_lineage"](), deadline_s=60) as client:
-            shop["send_pending"](client)
+        shop["run_worker"]()
         return dict(shop["db"].execute("SELECT id, state FROM orders"))
 
     site.wait_for_backup()
@@ -103,8 +97,8 @@ def test_the_outbox_the_receiver_and_an_import_get_over_a_loss(make_site, caplog
 
     assert list(order_and_start_worker(70).values()) == ["paid", "paid", "waiting"]
     assert "row 3 waits" in caplog.text
-    exec(repeat_paid_rows, shop)
-    exec(delete_lineage, shop)
+    exec(block("outbox-repeat"), shop)
+    exec(block("outbox-forget-lineage"), shop)
     assert list(order_and_start_worker(3).values()) == ["paid"] * 4
 
     with connect() as client:
