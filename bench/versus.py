@@ -25,7 +25,7 @@ CSV_RATIO_MIN: Final = 0.85
 TURN_S: Final = 0.4
 BULK_TURN_S: Final = 1.5
 BESIDE_TURN_S: Final = 3.0
-# Uses only what the bench/ of 0.12.0 has too. A turn ends when the nodes have done what it left, such as sealing.
+# Uses only what the other release's bench/ has too. A turn ends when the nodes have done what it left, such as sealing.
 _SIDE: Final = """
 import contextlib, gc, io, json, os, pathlib, random, subprocess, sys, time
 import bench.__main__ as main

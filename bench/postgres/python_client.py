@@ -1,6 +1,6 @@
 """The process that sends requests with the Python client. It takes an order from each line of JSON, and answers it.
 
-It also runs with the code of other releases, so it uses only what is public in 0.4.0, and nothing from bench/.
+It also runs with the code of other releases, so it uses only public names, and nothing from bench/.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
 """Worker processes, as of gunicorn or Celery, that each make one blocking call at a time to raftpay or to PostgreSQL.
 
 Their parent takes an order from each line of JSON, and answers it. It also runs with the code of other releases, so it
-uses only what is public in 0.4.0, and nothing from bench/.
+uses only public names, and nothing from bench/.
 """
 
 import contextlib

@@ -253,7 +253,7 @@ class ExportStep(Struct, frozen=True, kw_only=True):
     # Whether the export includes raftpay's own bookkeeping rows.
     internal: bool = True
     # The number of files that this step and all earlier ones have written, by table. Only a record in `_done/` has it,
-    # and none from before release 0.13.0.
+    # and an old export's records lack it.
     file_counts: dict[str, int] | UnsetType = UNSET
 
 

@@ -4,7 +4,7 @@ A backup consists of log blocks (`LogBlock`) and saved states (`SavedState`), wh
 names of the blocks alone tell which entries a backup has, and whether they belong to one log:
 
     log-CLUSTER-BOOTSTRAP_ID.2/SHARDS/LAST-FIRST-TIME-BEFORE-AFTER-SHA256    format 2
-    log-CLUSTER-BOOTSTRAP_ID/FIRST-LAST-TIME-SHA256                          format 1, no longer written
+    log-CLUSTER-BOOTSTRAP_ID/FIRST-LAST-TIME-SHA256                          format 1, which is only read
     log-CLUSTER-BOOTSTRAP_ID.tail/SHARDS/…                                   the tail, named as in format 2
 
 FIRST and LAST are the indexes of the block's first and last entry. BEFORE and AFTER are the log's *chain hashes* before

@@ -255,7 +255,7 @@ class Takeover:
         backups = self._target.open()
         cluster_id = self._target.cluster_id
         # A bucket's listing can end early. It is known to be complete if it shows the folder's *end marker*, an empty
-        # object that sorts last. Earlier releases wrote none, so add them before relying on what a listing lacks.
+        # object that sorts last. An old backup may have none, so add them before relying on what a listing lacks.
         backups.mark_ends(cluster_id, predecessor, own_id)
         SuccessorRecord(backups.store, cluster_id, predecessor).claim(own_id)
         # Only the first claim is stored, so read the chain again to see who has won. With `is_confirmed`, a cluster

@@ -1,10 +1,10 @@
-"""Reads the audit rows of command versions 3 to 5 (releases up to 0.4.0), which have only a line of text.
+"""Reads the audit rows of command versions 3 to 5, which have only a line of text.
 
 The line is the caller's name, a verb and its arguments, as in "alice set_unit USDC 6". A parameter `what` is the line
 without the name. Later rows also store an AuditSubject (audit.py), which says in fields what the action changed.
 
-This module is frozen: it knows the words that those releases wrote, and nothing else may parse a description. A newer
-release writes such rows too, until its rolling upgrade is finished. So the descriptions that are read here can be
+This module is frozen: it knows the words that stored rows have, and nothing else may parse a description. A node
+writes such rows whenever it applies a command of those versions. So the descriptions that are read here can be
 reworded only for commands of version 6 and later.
 """
 

@@ -16,7 +16,7 @@ the metadata has the names of the file and the run:
     done:HASH                                   every line is paid; the hash is of CONTENT and ORIGIN
 
 A new kind of record must reuse one of these prefixes, since nodes protect only those (server/writes/account_scope.py).
-Release 0.12.0 wrote `name:RUN:key` too, and older_releases.py reads the other records of earlier releases.
+A run of release 0.12.0 has `name:RUN:key` too. older_releases.py reads the other records of earlier releases.
 """
 
 import asyncio

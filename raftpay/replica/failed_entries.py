@@ -32,7 +32,7 @@ _MARKER_NAME: Final = "failed-entry"
 # The log line about a failed entry names at most this many of its events.
 _LOGGED_MAX: Final = 20
 _LOGGED_ID_CHARACTERS_MAX: Final = 100
-# These classes were renamed. JSON output keeps their old names as an event's kind, because programs rely on them.
+# In JSON output, these classes have other names as an event's kind. Programs rely on those names.
 _RELEASED_KINDS: Final[dict[type, str]] = {AuditEvent: "Act", ReplaySteps: "Replay"}
 
 

@@ -42,8 +42,8 @@ def check_has_journal(disk: Disk, cluster_id: str) -> None:
     # Without a recorded term, there is nothing to compare with the hard state. Opening the journal then decides.
     if not has_lost_entries or not has_recorded_term:
         return
-    # Release 0.6.0 does not update the mirror. A later term or vote in the hard state shows that the node went on
-    # without the mirror, as after a downgrade.
+    # A later term or vote in the hard state shows that the node went on without the mirror, as after a downgrade to a
+    # release that has none.
     is_mirror_outdated = metadata.vote_progress < HardStateFile.open(disk, cluster_id).vote_progress
     if is_mirror_outdated:
         raise CorruptionError(f"the journal is missing, and {MIRROR_NAME} is out of date", advice=REBUILD_ADVICE)
@@ -54,7 +54,7 @@ def _has_run(disk: Disk, cluster_id: str) -> bool:
     hard_state = HardStateFile.open(disk, cluster_id)
     if hard_state.has_met_peers:
         return True
-    # Releases up to 0.6.0 did not always record that the node had met a peer, so look at the term too. A new directory
+    # An old hard state does not always record that the node has met a peer, so look at the term too. A new directory
     # has term 0, and a restored one has the term of its snapshot. Only a node that has run can have a higher term.
     snapshot = SnapshotStore.open(disk, cluster_id).newest
     return hard_state.term > (0 if snapshot is None else snapshot.term)

@@ -305,7 +305,7 @@ class _Scan:
     def check_synced_term(self) -> None:
         """Raise CorruptionError if the last synced entry has another term than the superblock records (rule 4)."""
         slot = self.superblock.current
-        is_term_recorded = slot.synced_term != 0  # Releases up to 0.6.0 did not record it.
+        is_term_recorded = slot.synced_term != 0  # An old slot lacks it.
         for segment in self.segments:
             if is_term_recorded and segment.first_index <= slot.synced_index <= segment.last_index:
                 term = segment.terms[slot.synced_index - segment.first_index]

@@ -108,7 +108,7 @@ class SalvagedJournal:
         # number only rises, so a start can use it to notice that the file with the term and vote is outdated.
         self.vote_progress = 0
         self.committed_index = 0
-        # The last synced entry according to the superblock alone. Releases up to 0.6.0 leave its term at 0.
+        # The last synced entry according to the superblock alone. In an old slot its term is 0.
         self.last_synced = EntryId(log_index=0, term=0)
         # The number of entries that have come from peers.
         self.filled_count = 0

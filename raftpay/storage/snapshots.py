@@ -157,7 +157,7 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
     members: bytes
     # The immutable files that the state needs. A `.list` file among them names further history files.
     files: list[StateFile]
-    # Where the latest terms of the log began (raft/outline.py). Snapshots of releases up to 0.6.0 lack this.
+    # Where the latest terms of the log began (raft/outline.py). An old snapshot lacks this.
     term_starts: bytes = b""
 
     @property

@@ -7,8 +7,8 @@ If only the mirror is lost, no data is missing, and the mirror is written anew.
 
 The file has four *slots* of one page each, and each slot holds a whole copy of the metadata. The fsync thread
 alternates between the first two, and the event loop between the other two. So an interrupted write never destroys the
-latest state. Releases up to 0.6.0 ignore the file. At each start they raise the superblock's sequence number, so that
-the mirror's slots count as outdated afterwards.
+latest state. A directory may have gone back to a release that ignores the file. That raises the superblock's sequence
+number at each start, so the mirror's slots count as outdated afterwards.
 """
 
 from typing import Final

@@ -48,9 +48,9 @@ SEALED_EARLY: Final = WindowSizes(block_entries=8, segment_entries=24)
 UNSEALED: Final = WindowSizes(block_entries=512, segment_entries=1 << 16)
 # This history cache fits only one page and the Bloom filters of two segments, so that most reads go to disk.
 TINY_CACHE: Final = HistoryConfig(cache_bytes_max=4096 + 256)
-# In earlier releases, the numbers of rows, holds, cursors or indexed ids could not exceed these limits. Some runs start
-# counting just below one of them, to test that the limit is gone.
-OLD_LIMITS: Final = (2**31, 2**32, 10**10)
+# At these numbers, a row, hold, cursor or indexed id outgrows 32 bits or ten digits. Some runs start counting just
+# below one of them, to test that nothing ends there.
+BOUNDARIES: Final = (2**31, 2**32, 10**10)
 
 
 def client_address(name: str) -> str:
@@ -148,6 +148,6 @@ def group_accounts(seed: int) -> int:
 
 
 def first_number(seed: int) -> int:
-    """Draw the number of a run's first ledger row: either 0, or a number just below one of OLD_LIMITS."""
+    """Draw the number of a run's first ledger row: either 0, or a number just below one of BOUNDARIES."""
     rng = random.Random(f"first number {seed}")
-    return rng.choice((0, rng.choice(OLD_LIMITS) - rng.randrange(400)))
+    return rng.choice((0, rng.choice(BOUNDARIES) - rng.randrange(400)))

@@ -229,7 +229,7 @@ def test_what_is_unclear_is_not_sent(line, message):
     assert_usage_error(raftpay(*line.split()), message)
 
 
-def test_a_reader_that_knows_only_the_events_of_0_3_0_gets_every_balance_right(sale, client, web):
+def test_a_reader_that_knows_only_the_basic_events_gets_every_balance_right(sale, client, web):
     for name in ("forced", "a hold that changes", "the rest", "closed permanently", "value dates"):
         entered(by_client, CASES[name][0], client, web)
     run("transfer", f"--post={sale}/0", "0.04", "--keep-rest", f"--id={sale}-part")

@@ -71,7 +71,7 @@ def back_up(
 ) -> dict[int, str]:
     """Apply the batches in a data directory, and back it up after each snapshot and at the end.
 
-    Without `has_summaries` the backup is like one of release 0.4.0. Returns the ledger's digest after each entry.
+    Without `has_summaries` the backup is like an old one, which has none. Returns the ledger's digest after each entry.
     """
     accounts = check_create_accounts(msgspec.msgpack.encode([Account("alice", "EUR"), Account("bob", "EUR")]))
     payloads = [command(1_000, accounts)]

@@ -183,7 +183,7 @@ async def test_a_million_blocks_take_at_most_twice_the_requests_and_memory_of_a_
 
 @pytest.mark.parametrize("first", [996, 300])
 def test_a_block_of_format_1_that_reaches_beyond_the_chained_log_is_found(tmp_path: Path, first: int) -> None:
-    """During an upgrade, a node of the previous release has taken over the shipping."""
+    """An old backup may have blocks of both formats, in any order."""
     backups = BackupRepository(FolderStore(tmp_path))
     backups.put_entries(CLUSTER, BOOTSTRAP_ID, [entry(999), entry(1000)])
     backups.store.put_new(f"log-{CLUSTER}-{BOOTSTRAP_ID}/{first:020d}-{1005:020d}-{0:020d}-{'0' * 64}", b"")

@@ -1,4 +1,4 @@
-"""The frozen reader understands the audit lines that releases up to 0.4.0 wrote."""
+"""The frozen reader understands the audit lines of command versions 3 to 5."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Ledgers that begin just below the numbers at which rows, pending transfers or sums once came to an end."""
+"""Ledgers that begin just below the numbers at which rows, pending transfers or sums could overflow."""
 
 import pytest
 from msgspec import structs
@@ -20,7 +20,7 @@ from tests.ledger.sealed_in_memory import SealedInMemory
 
 SECOND = 10**9
 # A row of 32 bits with a sign, one without, and a cursor of ten digits. The last: 250,000 a second for ten years.
-OLD_LIMITS = (2**31, 2**32, 10**10, 8 * 10**13)
+BOUNDARIES = (2**31, 2**32, 10**10, 8 * 10**13)
 PENDING, POST = TransferFlag.PENDING, TransferFlag.POST_PENDING
 
 
@@ -39,7 +39,7 @@ def pay(ledger: Ledger, *transfers: Transfer) -> list[int]:
     ]
 
 
-@pytest.mark.parametrize("limit", OLD_LIMITS)
+@pytest.mark.parametrize("limit", BOUNDARIES)
 def test_transfers_pass_the_limit(limit: int) -> None:
     ledger = begun_below(limit)
     payments = [Transfer(f"t{number}", "a", "b", 1) for number in range(40)]
@@ -52,7 +52,7 @@ def test_transfers_pass_the_limit(limit: int) -> None:
     assert [transfer and transfer.id for transfer in ledger.lookup_transfers(["t2", "t3"])] == ["t2", "t3"]
 
 
-@pytest.mark.parametrize("limit", OLD_LIMITS)
+@pytest.mark.parametrize("limit", BOUNDARIES)
 def test_holds_from_below_the_limit_are_posted_and_expire_behind_it(limit: int) -> None:
     ledger = begun_below(limit)
     holds = [Transfer(f"h{number}", "a", "b", 1, flags=PENDING, timeout_s=60) for number in range(6)]
@@ -68,7 +68,7 @@ def test_holds_from_below_the_limit_are_posted_and_expire_behind_it(limit: int) 
     assert ledger.next_expiry is None
 
 
-@pytest.mark.parametrize("limit", OLD_LIMITS)
+@pytest.mark.parametrize("limit", BOUNDARIES)
 @pytest.mark.parametrize("newest_first", [False, True])
 def test_pages_lead_past_the_limit_and_into_sealed_rows(limit: int, newest_first: bool) -> None:
     sealed = SealedInMemory(limit - 3)
@@ -91,7 +91,7 @@ def test_pages_lead_past_the_limit_and_into_sealed_rows(limit: int, newest_first
         assert found == (names[::-1] if newest_first else names)
 
 
-@pytest.mark.parametrize("limit", OLD_LIMITS)
+@pytest.mark.parametrize("limit", BOUNDARIES)
 def test_a_snapshot_from_behind_the_limit_is_read(limit: int) -> None:
     ledger, restored = begun_below(limit), Ledger(sizes=WindowSizes(4, 8, limit - 3))
     pay(ledger, *(Transfer(f"h{number}", "a", "b", 1, flags=PENDING, timeout_s=60) for number in range(6)))

@@ -403,7 +403,7 @@ def test_a_page_looks_at_as_many_rows_on_both_sides_of_the_border(
 
 @pytest.mark.parametrize("newest_first", [False, True], ids=["oldest first", "newest first"])
 def test_a_page_of_an_account_continues_from_any_row_on_both_sides_of_the_border(newest_first: bool) -> None:
-    """The cursors of 0.3.0 may name a row of other accounts."""
+    """A cursor that a caller has kept from an old release may name a row of other accounts."""
     pair = Pair()
     for first in range(0, 70, 10):
         pair.send(*(Transfer(f"t{i}", "a" if i in (3, 4, 60) else "b", "c", 1) for i in range(first, first + 10)))

@@ -264,6 +264,6 @@ def test_a_directory_of_an_earlier_release_takes_no_bootstrap_id_from_a_disk_tha
 
 
 def forget_bootstrap(lab: Lab, name: str) -> None:
-    """Write the hard state as the release before did."""
+    """Write a hard state without a bootstrap id, as an old directory has it."""
     state = HardStateFile.open(lab.disks[name], cluster_id="lab")
     state._replace(type(state._body)(*[getattr(state._body, field) for field in state._body.__struct_fields__[:5]]))

@@ -18,7 +18,7 @@ def test_an_answer_to_a_query_of_an_earlier_life_confirms_no_read(lab: Lab) -> N
     lab.elect("n1")
     lab.settle()
     lab.members["n2"].engine.request_read(lambda error: None)
-    # A release before 0.5.0 names no term, so its leader answers only after a round of heartbeats.
+    # This request names no term, so the leader answers only after a round of heartbeats.
     lab.members["n1"].engine.receive("n2", ReadIndex(lab.links["n2", "n1"].pop().number))
     lab.kill("n2")
     follower = lab.start("n2")

@@ -363,7 +363,7 @@ def test_a_fork_before_the_beginning_of_an_outline_is_seen_by_both_sides(lab, el
     lab.elect("n3")
     pay(lab, b"later", 1)
     log = lab.start("n1").engine.log
-    # A snapshot of release 0.6.0 says nothing of the terms before it.
+    # An old snapshot says nothing of the terms before it.
     log.term_starts.begin_at(log.journal.first_index - 1, log.journal.last_term)
     assert log.journal.first_index - 1 > lab.members["n3"].journal.last_index
 

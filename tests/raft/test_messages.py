@@ -5,7 +5,7 @@ import msgspec
 from raftpay.raft.messages import Heartbeat, decode, encode
 
 
-def test_a_heartbeat_keeps_the_flag_with_which_that_of_0_5_0_ends():
+def test_a_heartbeat_keeps_the_place_of_its_unused_flag():
     fields = msgspec.msgpack.decode(encode(Heartbeat(1, 1, 0, 0)))
 
     assert fields[8] is False

@@ -57,7 +57,7 @@ FREEZE = AuditEvent("eve", "freeze ben", Operate(OperatorAction.FREEZE, "ben"))
 GRANT = AuditEvent("root", "add_access shop payer", Access("shop", "payer", b"1"))
 REVOKE = AuditEvent("root", "remove_access app", Access("app", ""))
 DAY_NS = 86_400 * 10**9
-# These are the descriptions that release 0.4.0 wrote.
+# These are the descriptions in the audit rows of command version 5.
 ACTIONS = [
     AuditEvent("eve", "set_day_offset -120", days.day_offset_setting(-120)),
     AuditEvent("eve", "close_period 1970-01-05", days.close_period_setting(date(1970, 1, 5))),

@@ -179,7 +179,7 @@ async def empty_most_disks(stage):
 
 
 async def stall_the_leader(stage):
-    """Its entries reach nobody. As in release 0.10.0, the followers do not desert it."""
+    """Its entries reach nobody. The followers are kept from deserting it."""
     stage.monkeypatch.setattr(StalledLeaderWatch, "end_second", lambda _: None)
     leader = await stage.start()
     engine = leader.raft._engine

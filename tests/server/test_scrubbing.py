@@ -31,7 +31,7 @@ from tests.waiting import until
 
 
 def packed_by_duckdb(file: Path, said: dict[str, str]) -> bytes:
-    """The rows of a Parquet file in other bytes: as nodes seal them that still run an older release."""
+    """The rows of a Parquet file in other bytes, as an old segment has them."""
     copy = file.with_name("copy.parquet")
     metadata = ", ".join(f"{key}: '{value}'" for key, value in said.items())
     duckdb.connect(":memory:").execute(

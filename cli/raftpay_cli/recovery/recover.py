@@ -205,7 +205,7 @@ def _try_mark_ends(targets: Sequence[str | None], cluster_id: str) -> None:
     """Write the end markers into each backup target that can be reached.
 
     An end marker is an empty object that sorts last in its folder. A bucket's listing can end early, so only a listing
-    that shows the marker proves that the backup has nothing more. Backups of early releases have no markers.
+    that shows the marker proves that the backup has nothing more. An old backup may have no markers.
     """
     for target in dict.fromkeys(filter(None, targets)):
         with suppress(ConfigError, StorageError):

@@ -185,7 +185,7 @@ class StateHasher:
     def _packed_access_and_settings(self) -> bytes:
         """Encode the access list and the settings for hashing.
 
-        If they are empty they add no bytes, so a ledger without them has the same digest as in older releases.
+        If they are empty they add no bytes, because the stored digests of ledgers without them must stay valid.
         """
         access = self._tables.access
         return (msgpack.encode([*access.values()]) if access else b"") + self._tables.settings.digest

@@ -153,7 +153,7 @@ def _check_day(message: IsoMessage, done: TransferRecord) -> None:
 
     It is probably next month's wages with a reused MsgId. They would be reported as paid, although no money moves.
     """
-    # Older releases recorded no execution date. Use the day after completion, which is late enough in any time zone.
+    # An old record has no execution date. Use the day after completion, which is late enough in any time zone.
     day = done.metadata.get(_DAY) or moment(done.timestamp + DAY_NS).split()[0]
     if message.day > day:
         raise MessageError(

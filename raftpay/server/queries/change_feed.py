@@ -74,7 +74,7 @@ def _translate_early_cursor(after: str, epoch: Epoch, bootstrap_id: int, lineage
     A restore begins a new lineage, which is named after the new cluster's bootstrap id. If nothing turns out to be
     lost, `raftpay open` drops it, and goes back to the old lineage. But readers may already have cursors in the dropped
     one. Before the opening, a node uses the old lineage only if it was restored from a synchronous backup without a
-    chosen end point (cursor_epoch.py), and release 0.5.0 never does.
+    chosen end point (cursor_epoch.py).
 
     Such cursors are valid up to `epoch.fork`, the position up to which this ledger equals the one that was backed up.
     """
@@ -137,8 +137,8 @@ def _cursor_error(
     # The feed has no end until the first command of version 4 has fixed the order of the account openings.
     if after == "end":
         return Rejected(
-            "the end of the events is not known until this ledger of an early release has had its first write. Open "
-            "it and wait ten seconds, or read from the start",
+            "the end of the events is not known until this ledger, whose data is old, has had its first write. "
+            "Open it and wait ten seconds, or read from the start",
             code="unsupported",
         )
     if try_position(request.after) is None:

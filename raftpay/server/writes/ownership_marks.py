@@ -3,8 +3,8 @@
 scope_check.py needs this for a *limited* caller, whose token covers only the accounts with some prefix. Such a caller
 may post or void only certain holds.
 
-Release 0.2.0 put an *ownership mark* in front of the request for each hold. A mark is a transfer that always fails, so
-that the ledger keeps its id among the failed ids, and archives it with the hold.
+Such a hold may have an *ownership mark* in front of its request. A mark is a transfer that always fails, so that the
+ledger keeps its id among the failed ids, and archives it with the hold.
 
 1. A mark's id is a hash of the caller's prefix, the hold's id, and the timestamp that the hold gets if this very
    request creates it. So resending the id of somebody else's hold does not claim that hold.

@@ -49,7 +49,7 @@ CASES = {
     "all disks": (survey(n1={"fsync_s": 0.06}, n2={"fsync_s": 0.03}, n3={"fsync_s": 0.02}), None, []),
     "busy": (survey({"12": WAITING, "13": WAITING}, n1={"late_s": 0.04, "busy": 0.6, "stalled": 0.3}), None, []),
     "writing bulk": (survey(n1={"fsync_s": 0.02, "sent_bytes_s": 10**7}), None, []),
-    "peers of an older release": (HealthSurvey({"n1": replace(WELL, stalled=0.9)}, ["n1", "n2", "n3"]), None, []),
+    "peers that report nothing": (HealthSurvey({"n1": replace(WELL, stalled=0.9)}, ["n1", "n2", "n3"]), None, []),
 }
 
 

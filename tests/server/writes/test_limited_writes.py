@@ -135,7 +135,7 @@ async def test_holds_of_earlier_releases_keep_their_owners_through_an_upgrade(
         )
 
         async with await ledger.bearer(token) as old, await ledger.limited("new") as new:
-            # Release 0.2.0 put a mark with the caller's prefix in front of each hold.
+            # A hold from before command version 4 has a mark with the caller's prefix in front of it.
             for id_, prefix in (("reserve", ""), ("marked", "shop:")):
                 time = leader.replica.ledger.time + 1
                 encoded = b"\x92\x02" + encode_events([_mark(_mark_id(prefix, id_, time + 1)), hold(id_)])
