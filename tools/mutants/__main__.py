@@ -152,6 +152,7 @@ def run_in_copy(options: argparse.Namespace, tiers: tuple[str, ...]) -> None:
             "PYTHONDONTWRITEBYTECODE": "",
             "PYTHONPYCACHEPREFIX": "",
             "PYTHONHASHSEED": "0",
+            "RAFTPAY_PURE": "1",  # A mutant takes the place of a function's bytecode, which an extension lacks.
             "TMPDIR": scratch,
         }
         command = [sys.executable, "-m", "tools.mutants", *sys.argv[1:]]

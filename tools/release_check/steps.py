@@ -23,7 +23,13 @@ def simulator(name: str, options: str, minutes: float) -> Step:
 
 
 # The long one has `make check-takeover-model`.
-TIERS = [tier("fast", "test", 2), tier("medium", "test-medium", 15), tier("long", "test-long", 80)]
+TIERS = [
+    tier("fast", "test", 2),
+    # The probes of a typed module are only in its bytecode.
+    tier("uncompiled", "test RAFTPAY_PURE=1", 4),
+    tier("medium", "test-medium", 15),
+    tier("long", "test-long", 80),
+]
 SIMULATOR = [
     simulator("sim", "", 3),
     simulator("sim-synchronous", "--synchronous", 2),
