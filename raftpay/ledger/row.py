@@ -22,13 +22,13 @@ from array import array
 from collections.abc import Callable, Iterable, Sequence
 from itertools import compress, count, islice
 from operator import attrgetter
-from typing import Annotated, Any, ClassVar, Final, TypeVar, get_args
+from typing import Annotated, Any, ClassVar, Final, get_args
 
 from msgspec import Struct, structs
 
-from raftpay import native
 from raftpay.ledger.flags import ENDING, EXPIRY, MOVES_NOTHING, PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.results import Refusal
+from raftpay.native.cells import TextColumn, offsets_with, selected
 
 # The column types. The numeric ones are typecodes of the `array` module.
 TEXT: Final = ""
@@ -38,7 +38,6 @@ INT64: Final = "q"
 
 FIRST_VERSION: Final = 1
 
-_Cells = TypeVar("_Cells", list[str], "array[int]")
 # A reversal stores this in `expires_at` to say that it refunds less than was left to refund. The ledger must know that,
 # because a request with the same id to refund the whole rest is then no retry of it. Usually no mark is needed, because
 # the payment's refunds add up to less than its amount. But say 60 of 100 are refunded, that refund is reversed, and 50
@@ -137,12 +136,11 @@ def columns_of(version: int) -> list[Column]:
 
 
 def new_texts() -> list[str]:
-    """Return an empty text column, using the compact compiled type if it is available."""
-    return native.TextColumn() if native.IS_COMPILED else []
+    return TextColumn()
 
 
-def joined_texts(parts: Iterable[Sequence[str]]) -> list[str]:
-    whole = new_texts()
+def joined_texts(parts: Iterable[Sequence[str]]) -> TextColumn:
+    whole = TextColumn()
     for part in parts:
         whole.extend(part)
     return whole
@@ -154,12 +152,12 @@ class RowColumns:
     __slots__ = tuple(column.plural for column in COLUMNS)
 
     # These annotations are for the type checker. Only columns that other code reads by name need one.
-    ids: list[str]
-    references: list[str]
-    target_ids: list[str]
-    callers: list[str]
-    metadata: list[str]
-    transaction_ids: list[str]
+    ids: TextColumn
+    references: TextColumn
+    target_ids: TextColumn
+    callers: TextColumn
+    metadata: TextColumn
+    transaction_ids: TextColumn
     debits: "array[int]"
     credits: "array[int]"
     amounts: "array[int]"
@@ -176,7 +174,7 @@ class RowColumns:
     def __init__(self, columns: Iterable[Sequence[int] | Sequence[str]] | None = None) -> None:
         """Take ownership of `columns`, which are in the order of COLUMNS, or create empty columns if it is None."""
         if columns is None:
-            columns = (new_texts() if column.type == TEXT else array(column.type) for column in COLUMNS)
+            columns = (TextColumn() if column.type == TEXT else array(column.type) for column in COLUMNS)
         for column, cells in zip(COLUMNS, columns, strict=True):
             setattr(self, column.plural, cells)
 
@@ -185,7 +183,7 @@ class RowColumns:
         """Return all columns, in the order of COLUMNS."""
         return _get_all_columns(self)
 
-    def texts(self, version: int = VERSIONS[-1]) -> list[list[str]]:
+    def texts(self, version: int = VERSIONS[-1]) -> list[TextColumn]:
         """Return the text columns that exist in this command version."""
         return [cells for column, cells in zip(columns_of(version), self.all, strict=False) if column.type == TEXT]
 
@@ -223,16 +221,7 @@ class RowColumns:
 
     def only(self, is_kept: Sequence[int]) -> "RowColumns":
         """Return a copy with only the rows whose entry in `is_kept` is 1."""
-        return RowColumns(selected(cells, is_kept) for cells in self.all)
-
-
-def selected(cells: _Cells, is_kept: Sequence[int]) -> _Cells:
-    """Return a copy of one column with only the values whose entry in `is_kept` is 1."""
-    if native.IS_COMPILED and isinstance(cells, array | native.TextColumn):
-        return native.applying.selected(cells, bytes(is_kept))
-    kept = cells[:0]
-    kept.extend(compress(cells, is_kept))
-    return kept
+        return RowColumns(selected(cells, bytes(is_kept)) for cells in self.all)
 
 
 def join_columns(parts: Sequence[RowColumns]) -> RowColumns:
@@ -258,9 +247,7 @@ def has_values(cells: "array[int] | list[str]") -> bool:
     """Return whether any cell of the column is not 0 or the empty text."""
     if isinstance(cells, array):
         return cells.tobytes() != bytes(cells.itemsize * len(cells))
-    if native.IS_COMPILED and isinstance(cells, native.TextColumn):
-        return cells.count_bytes(0, len(cells)) > 0
-    return any(cells)
+    return cells.count_bytes(0, len(cells)) > 0 if isinstance(cells, TextColumn) else any(cells)
 
 
 # The `link` of a transfer that is not a hold and has no target.
@@ -341,16 +328,11 @@ class RowBlock(RowColumns):
         return self._metadata_bytes
 
     def count_metadata_bytes(self) -> int:
-        texts = self.metadata
-        if native.IS_COMPILED and isinstance(texts, native.TextColumn):
-            return texts.ends()[-1] if texts else 0  # The byte offset at which the last text ends.
-        return len("".join(texts).encode())
+        return self.metadata.count_bytes(0, len(self.metadata))
 
     def offsets_with(self, flags: int) -> Iterable[int]:
         """Return the offsets of the rows that have any of these flags."""
-        if native.IS_COMPILED:
-            return native.applying.offsets_with(self.flags, flags)
-        return () if self.is_plain else compress(count(), map(flags.__and__, self.flags))
+        return offsets_with(self.flags, flags)
 
     def endings(self) -> dict[int, int]:
         """Return a map from a hold's row number to the offset of the post, void or expiry in this block that ended it.

@@ -4,6 +4,7 @@ A *typed module* is an ordinary Python file with its C types in a .pxd beside it
 .pyx here, into built/. Importing raftpay installs a hook that loads those extensions in place of the sources: all of
 them, or none. Uncompiled, the same Python runs several times more slowly. RAFTPAY_PURE=1 asks for that.
 
+    cells.pyx     has the containers of the ledger, with containers/, and the primitives that typed modules use
     applying.pyx  applies transfers from the log to the ledger's columns, with commands/, tables/ and rules/
     sealing.pyx   writes those columns to files and indexes them, with indexes/
     paging.pyx    reads rows from those files and from memory into replies, with queries/
@@ -29,12 +30,12 @@ from raftpay.native.sources import Sources
 
 if TYPE_CHECKING:
     from raftpay.native import applying, paging, sealing
-    from raftpay.native.applying import IdRows, InternedTexts, Names, TextColumn
+    from raftpay.native.cells import IdRows, InternedTexts, Names, TextColumn
 else:
 
     def __getattr__(name: str) -> object:
         if name in ("IdRows", "InternedTexts", "Names", "TextColumn"):
-            globals()[name] = getattr(import_module(f"{__name__}.applying"), name)
+            globals()[name] = getattr(import_module(f"{__name__}.cells"), name)
             return globals()[name]
         if IS_COMPILED and f"{__name__}.{name}" in _EXTENSIONS:
             return import_module(f"{__name__}.{name}")

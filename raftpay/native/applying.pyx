@@ -32,33 +32,23 @@ from cpython.array cimport array, clone, resize, resize_smart
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_GET_SIZE, PyByteArray_Resize
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
+from cpython.ref cimport PyObject
 from libc.stdint cimport int8_t, int32_t, uint8_t, uint16_t, uint32_t
 from libc.string cimport memchr, memcmp, memcpy, memmove, memset, strlen
 
 ctypedef long long int64
 ctypedef unsigned long long uint64
 
+from raftpay.native.cells cimport (
+    ROW_SHARDS, IdRows, InternedTexts, Names, Slice, TextColumn, are_ascii as _is_ascii, grow as _grow, hash_of,
+    hint as prefetch, is_same as _is_same, length_of as _length_of, make_room, reserve as _reserve, search, set_size,
+    shorten as _shorten, slice_of as _slice_of, word_at as _word,
+)
+
 cdef extern from *:
     """
-    #if !defined(__SIZEOF_INT128__) || __BYTE_ORDER__ != __ORDER_LITTLE_ENDIAN__
-    #error "needs a 64-bit little-endian machine; others run the Python code"
-    #endif
-    /* `make sanitize` lets many texts share a fingerprint. */
-    #ifndef RAFTPAY_HASH_MASK
-    #define RAFTPAY_HASH_MASK -1
-    #endif
-    /* Without the empty asm, GCC drops calls of functions that do nothing but prefetch. */
-    #define raftpay_prefetch(place) do { __builtin_prefetch(place); __asm__ volatile(""); } while (0)
-    #define raftpay_room_of(column) ((column)->allocated)
     #define raftpay_end_of(column) (((arrayobject *)(column))->data.as_longlongs + Py_SIZE(column))
-    #define raftpay_set_size(column, size) ((column)->ob_size = (size))
     """
-    const uint64 RAFTPAY_HASH_MASK
-    # Starts loading memory into the CPU cache. Waiting for memory is most of the cost of a large ledger.
-    void prefetch "raftpay_prefetch" (const void *place) noexcept
-    # room_of returns an array's capacity in items, and set_size sets how many of them are in use.
-    Py_ssize_t room_of "raftpay_room_of" (array column) noexcept
-    void set_size "raftpay_set_size" (array column, Py_ssize_t size) noexcept
     # Sums of balances can exceed 64 bits.
     ctypedef long long wide "__int128"
     ctypedef unsigned long long uint128 "unsigned __int128"
@@ -66,7 +56,6 @@ cdef extern from *:
     uint64 swapped "__builtin_bswap64" (uint64 number) noexcept
 
 cdef extern from "Python.h":
-    ctypedef struct PyObject
     # Returns the end address of a 64-bit array. It takes no reference, because that would write to memory.
     const void *end_of "raftpay_end_of" (PyObject *column) noexcept
     Py_ssize_t Py_SIZE(object thing)

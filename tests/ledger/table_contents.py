@@ -1,13 +1,12 @@
 """Everything that the tables of a ledger hold, for tests that ask whether two states are the same to the last cell."""
 
 from array import array
-from collections.abc import MutableMapping
 from typing import Any
 
-from raftpay import native
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.reversed_amounts import ReversedAmounts
 from raftpay.ledger.types import TIME_MAX
+from raftpay.native.cells import IdRows, InternedTexts, TextColumn
 
 # What a rolled back chain may leave behind, for it changes no answer: the order in the heap of deadlines,
 # what was saved for views, and whether a search has to look twice.
@@ -51,14 +50,12 @@ def contents(state: LedgerTables) -> dict[str, Any]:
 def plain(column: Any) -> Any:
     if isinstance(column, array):
         return column.tolist()
-    if isinstance(column, list) or (
-        native.IS_COMPILED and isinstance(column, native.TextColumn | native.InternedTexts)
-    ):
+    if isinstance(column, list | TextColumn | InternedTexts):
         return [plain(cell) for cell in column]
     if isinstance(column, ReversedAmounts):
         return list(column)
+    if isinstance(column, IdRows):
+        return sorted(column.items())
     if isinstance(column, dict):
         return [(key, plain(cell)) for key, cell in column.items()]
-    if isinstance(column, MutableMapping):
-        return sorted(column.items())
     return column

@@ -34,13 +34,11 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.tables.account_columns import (
     LONG_ACCOUNTS,
     SparseColumn,
-    index_ids,
-    new_interned_texts,
     pack_numbers,
-    reserve_ids,
     texts_between,
 )
 from raftpay.ledger.tables.accounts import Accounts, PackedAccounts
+from raftpay.native.cells import InternedTexts
 from tests.ledger.random_cards import CardMaker
 from tests.ledger.sealed_in_memory import SealedInMemory
 
@@ -90,7 +88,6 @@ def test_every_view_keeps_its_values_and_knows_what_changed_whatever_commands_fo
     assert len({tuple(state) for state in states}) > 30
 
 
-@pytest.mark.usefixtures("both_ways")
 @pytest.mark.parametrize(
     ("change", "changed"),
     [
@@ -157,7 +154,6 @@ def test_a_replaced_state_is_freed_by_whoever_drops_it_and_not_by_the_garbage_co
         gc.enable()
 
 
-@pytest.mark.usefixtures("both_ways")
 def test_a_digest_is_that_of_its_first_slice_whatever_is_applied_between_slices(monkeypatch) -> None:
     ledger = ledger_of(100)
     expected = ledger.state_digest()
@@ -173,7 +169,6 @@ def test_a_digest_is_that_of_its_first_slice_whatever_is_applied_between_slices(
     assert run_slices(slices) == expected != ledger.state_digest()
 
 
-@pytest.mark.usefixtures("both_ways")
 def test_packed_accounts_are_appended_as_they_were() -> None:
     source, copy = ledger_of(300)._tables.accounts, Accounts()
 
@@ -200,7 +195,6 @@ def test_packed_accounts_are_appended_as_they_were() -> None:
         ({"created_at": bytes(15)}, "multiple of item size"),
     ],
 )
-@pytest.mark.usefixtures("both_ways")
 def test_packed_accounts_that_are_damaged_are_refused(damage: dict[str, object], complaint: str) -> None:
     source = ledger_of(2)._tables.accounts
 
@@ -239,11 +233,11 @@ def test_a_copy_of_a_sparse_column_and_its_original_do_not_see_each_others_chang
 def test_the_index_finds_every_id_whatever_room_was_reserved(before: int, reserved: int) -> None:
     accounts, ids = Accounts(), [f"a{number}" for number in range(10_000)]
     accounts.ids.extend(ids[:before])
-    index_ids(accounts.rows, accounts.ids, 0)
+    accounts.rows.remember(0)
 
-    reserve_ids(accounts.rows, reserved)
+    accounts.rows.reserve(reserved)
     accounts.ids.extend(ids[before:])
-    index_ids(accounts.rows, accounts.ids, before)
+    accounts.rows.remember(before)
 
     assert len(accounts.rows) == len(ids)
     assert [accounts.rows.get(id_) for id_ in (*ids, "b")] == [*range(len(ids)), None]
@@ -253,10 +247,10 @@ def test_the_index_finds_every_id_whatever_room_was_reserved(before: int, reserv
 def test_the_index_hardly_grows_within_the_room_that_was_reserved() -> None:
     accounts, count = Accounts(), 50_000
     accounts.ids.extend(f"a{number}" for number in range(count))
-    reserve_ids(accounts.rows, 2 * count)
+    accounts.rows.reserve(2 * count)
 
     tracemalloc.start()
-    index_ids(accounts.rows, accounts.ids, 0)
+    accounts.rows.remember(0)
     _, peak_bytes = tracemalloc.get_traced_memory()
     tracemalloc.stop()
 
@@ -307,9 +301,8 @@ def test_columns_grow_long_under_a_limit_that_leaves_no_room_to_move_them() -> N
     assert ledger._tables.accounts.ids[LONG_ACCOUNTS - 1 :] == ["last", "next"]
 
 
-@pytest.mark.usefixtures("both_ways")
 def test_a_column_of_texts_with_few_values_is_a_list() -> None:
-    column = new_interned_texts()
+    column = InternedTexts()
 
     column.extend(["EUR", "USD", "EUR"])
 
@@ -318,7 +311,6 @@ def test_a_column_of_texts_with_few_values_is_a_list() -> None:
         column[-3]
 
 
-@pytest.mark.usefixtures("both_ways")
 def test_the_index_of_ids_raises_for_an_unknown_one() -> None:
     with pytest.raises(KeyError, match="nobody"):
         ledger_of(2).tables.accounts.rows["nobody"]

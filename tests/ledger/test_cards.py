@@ -45,8 +45,6 @@ from tests.ledger.random_cards import DAY, CardMaker
 from tests.ledger.sealing_ledger import F, SealingLedger
 from tests.ledger.side_by_side import SideBySide
 
-pytestmark = pytest.mark.usefixtures("both_ways")
-
 
 def test_a_closed_period_takes_nothing_but_retries():
     bank = at_midnight()

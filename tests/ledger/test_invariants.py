@@ -9,7 +9,7 @@ A, B, DEBITS_LIMITED, CREDITS_LIMITED = range(4)
 
 
 @pytest.fixture
-def ledger(both_ways) -> Ledger:
+def ledger() -> Ledger:
     made = Ledger()
     accounts = [
         Account("a", "EUR"),

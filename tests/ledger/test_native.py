@@ -38,8 +38,8 @@ from raftpay.ledger.fields import encode_metadata
 from raftpay.ledger.row import joined_texts
 from raftpay.ledger.rules.batches import create_batch
 from raftpay.ledger.tables.holds import Deadlines
-from raftpay.ledger.tables.row_store import id_rows
 from raftpay.ledger.types import COMMAND_VERSION
+from raftpay.native.cells import IdRows, selected
 from tests.ledger.both_ways import COMPILED_SHARE_MIN, Run, compare
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.table_contents import contents
@@ -271,7 +271,7 @@ def test_the_heaps_of_deadlines_agree() -> None:
 
 def test_the_table_of_ids_is_a_dict() -> None:
     dice, ids = Random(1), [f"id{number}" for number in range(3000)]
-    rows, expected = id_rows(ids.__getitem__), dict[str, int]()
+    rows, expected = IdRows(ids.__getitem__), dict[str, int]()
 
     for _ in range(20_000):
         row = dice.randrange(len(ids))
@@ -280,7 +280,7 @@ def test_the_table_of_ids_is_a_dict() -> None:
         else:
             rows[ids[row]] = expected[ids[row]] = row
 
-    assert dict(rows) == expected
+    assert dict(rows.items()) == expected
     assert [rows.get(id_) for id_ in ids] == [expected.get(id_) for id_ in ids]
 
 
@@ -427,7 +427,7 @@ def test_selected_texts_are_those_of_a_list(length: int) -> None:
     column.extend(texts)
 
     for is_kept in map(bytes, product((0, 1), repeat=len(texts))):
-        kept = native.applying.selected(column, is_kept)
+        kept = selected(column, is_kept)
         kept.append("more")
 
         assert kept[:] == [*compress(texts, is_kept), "more"]
@@ -440,7 +440,7 @@ def test_a_date_with_anything_but_digits_is_not_scanned() -> None:
 
 def test_the_table_of_ids_refuses_unknown_and_impossible_ids() -> None:
     ids = ["a", "a"]
-    rows = id_rows(ids.__getitem__)
+    rows = IdRows(ids.__getitem__)
 
     for misuse in (rows.__getitem__, rows.__delitem__):
         with pytest.raises(KeyError):

@@ -69,7 +69,7 @@ def a_ledger() -> Ledger:
 
 @pytest.mark.medium
 @pytest.mark.parametrize("kind", REQUESTS)
-def test_a_damaged_log_entry_is_refused_or_applied_as_in_python(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_damaged_log_entry_is_refused_or_applied_as_if_msgspec_had_decoded_it(kind: str) -> None:
     head = logged(Command(TIME, []))[:-1]
     applied = refused = 0
     for requests in damaged(msgspec.msgpack.encode([REQUESTS[kind]])):
@@ -81,10 +81,8 @@ def test_a_damaged_log_entry_is_refused_or_applied_as_in_python(kind: str, monke
                 read_command(payload)
             refused += 1
             continue
-        with monkeypatch.context() as patch:
-            patch.setattr(native, "IS_COMPILED", False)
-            python = a_ledger()
-            expected = python.apply(decoded), python.state_digest()
+        from_objects = a_ledger()
+        expected = from_objects.apply(decoded), from_objects.state_digest()
         compiled = a_ledger()
 
         assert (compiled.apply(read_command(payload)), compiled.state_digest()) == expected, payload
@@ -93,29 +91,23 @@ def test_a_damaged_log_entry_is_refused_or_applied_as_in_python(kind: str, monke
 
 
 @pytest.mark.medium
-def test_a_damaged_snapshot_is_refused_or_loaded_as_in_python(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_damaged_snapshot_is_refused_or_loads_into_tables_that_can_be_read() -> None:
     def outcome(data: bytes) -> object:
         ledger = Ledger()
         try:
             ledger.load([data])()
         except ValueError:
             return None
-        return contents(ledger._tables) | {"transfers.rows": dict(ledger._tables.transfers.rows)}
+        return contents(ledger._tables)
 
     source = a_ledger()
     source.apply(Command(TIME, [REQUESTS["transactions"], REQUESTS["transfers"]]))
     whole = b"".join(source.snapshot().chunks())
-    cuts = [whole[:at] for at in range(len(whole))]
     flips = [whole[:at] + bytes([byte ^ bit]) + whole[at + 1 :] for at, byte in enumerate(whole) for bit in (1, 128)]
-    with monkeypatch.context() as patch:
-        patch.setattr(native, "IS_COMPILED", False)
-        expected = [*map(outcome, [whole, *cuts, *flips])]
 
-    assert expected[0] is not None
-    assert outcome(whole) == expected[0]
-    # Compiled code also refuses a few impossible rows that Python loads, such as one that is a post and an expiry.
-    for data, in_python in zip([*cuts, *flips], expected[1:], strict=True):
-        assert outcome(data) in (None, in_python)
+    assert outcome(whole) is not None
+    assert [at for at in range(len(whole)) if outcome(whole[:at]) is not None] == []
+    assert [*map(outcome, flips)].count(None) > len(flips) // 2
 
 
 @pytest.mark.parametrize(("debit", "credit"), [(2, 0), (0, 2), (-3, 0), (0, 2**31 - 1)])

@@ -59,7 +59,7 @@ def test_no_prefix_covers_the_ledgers_own_accounts():
         ),
     ],
 )
-def test_what_each_caller_learns_of_a_payment_and_of_a_frozen_account(both_ways, caller, retry, refund, capture):
+def test_what_each_caller_learns_of_a_payment_and_of_a_frozen_account(caller, retry, refund, capture):
     bank = SealingLedger(COMMAND_VERSION)
     payment = Transfer("t", "ann", "shop", 5)
     bank.send(*(AuditEvent("eve", "a grant", entry) for entry in CALLERS))
@@ -94,7 +94,7 @@ def test_a_grant_rules_out_the_versions_that_would_misread_it(role, required_ver
 
 
 @pytest.mark.parametrize(("amount", "allowed"), [(49, "bank, ann, ann's phone, shop"), (51, "bank, ann, ann's phone")])
-def test_who_may_lower_or_raise_a_hold_that_ann_placed_for_the_shop(both_ways, amount, allowed):
+def test_who_may_lower_or_raise_a_hold_that_ann_placed_for_the_shop(amount, allowed):
     def may_adjust(caller):
         bank = SealingLedger(COMMAND_VERSION)
         bank.send(*(AuditEvent("eve", "a grant", entry) for entry in CALLERS), CreateTransfers([HOLD], "ann"))

@@ -33,8 +33,7 @@ def test_recorded_commands_have_the_results_and_the_ledger_that_they_had(version
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_the_python_rules_give_the_recorded_results_and_the_last_ledger_of_each_run(version, monkeypatch) -> None:
-    monkeypatch.setattr("raftpay.native.IS_COMPILED", False)
+def test_the_rules_give_the_recorded_results_and_the_last_ledger_of_each_run(version) -> None:
     for run in read(version):
         ledger = new_ledger()
         machine = LedgerStateMachine(ledger)

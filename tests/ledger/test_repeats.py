@@ -9,8 +9,6 @@ from raftpay.ledger.spent_ids import repeat_sentence
 from raftpay.ledger.types import RepeatTransactions, RepeatTransfers
 from tests.reconcile.parted_ledgers import ACCOUNTS, OTHER, PAID, Live, send
 
-pytestmark = pytest.mark.usefixtures("both_ways")
-
 FUNDS = replace(PAID, id="funds", debit_account="bank", credit_account="ann")
 
 

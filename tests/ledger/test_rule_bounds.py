@@ -49,7 +49,7 @@ def results_of(bank, request):
 
 @pytest.mark.parametrize("flags", [F.POST_PENDING, F.VOID_PENDING, F.ADJUST])
 @pytest.mark.parametrize(("late_ns", "result"), [(-1, R.CREATED), (0, R.PENDING_TRANSFER_EXPIRED)])
-def test_a_hold_ends_at_its_deadline_even_within_a_command(both_ways, bank, flags, late_ns, result):
+def test_a_hold_ends_at_its_deadline_even_within_a_command(bank, flags, late_ns, result):
     bank.pay(HOLD)
     due = bank.ledger.next_expiry
     bank.apply(Command(due + late_ns - 2, []))
@@ -67,7 +67,7 @@ def test_a_hold_ends_at_its_deadline_even_within_a_command(both_ways, bank, flag
 @pytest.mark.parametrize(
     ("amount", "later_ns", "grows"), [(49, 0, False), (50, 0, False), (51, 0, True), (50, -1, False), (49, 1, True)]
 )
-def test_only_a_hold_that_grows_needs_its_payer(both_ways, bank, obstacle, refusal, amount, later_ns, grows):
+def test_only_a_hold_that_grows_needs_its_payer(bank, obstacle, refusal, amount, later_ns, grows):
     bank.pay(HOLD)
     bank.send(AuditEvent("eve", "an obstacle", obstacle))
     bank.apply(Command(bank.ledger.next_expiry - SECOND + later_ns - 1, []))
@@ -162,14 +162,14 @@ def test_a_replayed_import_keeps_a_date_between_the_opening_of_its_accounts_and_
         (AMOUNT_MAX - 1, 1, F.PENDING, "OVERFLOWS_{}"),
     ],
 )
-def test_which_balance_one_more_unit_overflows(both_ways, bank, debit, credit, side, pending, posted, flags, result):
+def test_which_balance_one_more_unit_overflows(bank, debit, credit, side, pending, posted, flags, result):
     bank.pay(Transfer("h", "bank", "shop", pending, flags=F.PENDING), Transfer("p", "bank", "shop", posted))
 
     assert bank.pay(Transfer("t", debit, credit, 1, flags=flags)) == [result.format(side).lower()]
 
 
 @pytest.mark.parametrize("timeout_s", [0, 1])
-def test_a_first_deadline_does_not_make_a_hold_grow(both_ways, bank, timeout_s):
+def test_a_first_deadline_does_not_make_a_hold_grow(bank, timeout_s):
     bank.pay(replace(HOLD, timeout_s=0))
     bank.send(Operate(OperatorAction.FREEZE, "ann"))
 

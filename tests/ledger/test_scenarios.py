@@ -19,13 +19,9 @@ RESULTS: dict[str, type[Result]] = {
 }
 
 
-@pytest.mark.parametrize(
-    ("side", "both_ways"),
-    [("ledger", "compiled"), ("ledger", "Python"), pytest.param("model", "Python", marks=pytest.mark.medium)],
-    indirect=["both_ways"],
-)
+@pytest.mark.parametrize("side", ["ledger", pytest.param("model", marks=pytest.mark.medium)])
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=[scenario.name for scenario in SCENARIOS])
-def test_scenario(scenario: Scenario, side: str, both_ways) -> None:
+def test_scenario(scenario: Scenario, side: str) -> None:
     try:
         play(scenario, SIDES[side]())
     except ScenarioFailure as failure:

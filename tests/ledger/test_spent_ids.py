@@ -10,8 +10,6 @@ from raftpay.gateway.problems import refusal
 from raftpay.ledger.spent_ids import retry_advice
 from tests.client.peer import answer_with, peers
 
-pytestmark = pytest.mark.usefixtures("both_ways")
-
 R = CreateTransferResult
 
 

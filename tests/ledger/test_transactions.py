@@ -25,8 +25,6 @@ from raftpay.ledger.system_rows import NoteKind, note_details
 from tests.ledger.real import Real
 from tests.ledger.sealing_ledger import ACCOUNTS, F, SealingLedger
 
-pytestmark = pytest.mark.usefixtures("both_ways")
-
 EXCHANGE = Transaction(
     "x", [Transfer("", "ann", "bank", 500, flags=F.BALANCING_DEBIT), Transfer("", "fx", "ann:usd", 108)]
 )

@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 
-from raftpay import native
 from raftpay.ledger import (
     Account,
     AccountQuery,
@@ -574,9 +573,7 @@ def test_an_image_from_before_version_4_keeps_the_open_holds_of_dropped_blocks()
     assert (restored.pending_count, restored.state_digest()) == (2, ledger.state_digest())
 
 
-@pytest.mark.parametrize("is_compiled", [native.IS_COMPILED, False])
-def test_a_command_releases_a_limited_number_of_holds(is_compiled: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(native, "IS_COMPILED", is_compiled)
+def test_a_command_releases_a_limited_number_of_holds(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("ledger", "tables.ledger_tables"):
         monkeypatch.setattr(f"raftpay.ledger.{module}.EXPIRIES_PER_COMMAND_MAX", 3)
     pair, left = Pair(), []

@@ -17,16 +17,15 @@ running hash: the new hash is that of the old hash followed by the block's bytes
 
 from array import array
 from hashlib import blake2b, sha256
-from itertools import groupby
 from typing import Final
 
 from msgspec import Struct, msgpack
 
-from raftpay import native
-from raftpay.ledger.row import COLUMNS, FIRST_VERSION, TEXT, Column, RowBlock
+from raftpay.ledger.row import COLUMNS, FIRST_VERSION, TEXT, Column, RowBlock, joined_texts
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.tables.account_columns import pack_numbers, texts_between
 from raftpay.ledger.tables.ledger_tables import LedgerTables
+from raftpay.native.cells import TextColumn
 
 # Accounts are added to the running hash in groups of this size.
 ACCOUNTS_FOLDED: Final = 4096
@@ -48,24 +47,9 @@ _DEFERRED_METADATA_BYTES_MAX: Final = 1 << 20
 _DIGESTED: Final = sorted((c for c in COLUMNS if c.is_digested), key=lambda c: (c.since, c.type != TEXT))
 
 
-def packed_texts(texts: list[str]) -> bytes:
+def packed_texts(texts: TextColumn) -> bytes:
     """Encode texts for hashing: their lengths, then their characters. Different lists never give the same bytes."""
-    if native.IS_COMPILED and isinstance(texts, native.TextColumn):
-        return texts.packed()
-    lengths = array("I", map(len, texts))
-    return (
-        pack_numbers(array("I", (len(texts),)))
-        + pack_numbers(lengths)
-        + "".join(texts).encode("utf-8", "surrogatepass")
-    )
-
-
-def runs_of(texts: list[str], first: int, last: int) -> tuple["array[int]", list[str]]:
-    """Run-length encode the texts [first, last). Return the length of each run of equal texts, and each run's text."""
-    if native.IS_COMPILED and isinstance(texts, native.TextColumn):
-        return texts.runs(first, last)
-    runs = [(sum(1 for _ in run), text) for text, run in groupby(texts[first:last])]
-    return array("i", [count for count, _ in runs]), [text for _, text in runs]
+    return b"".join((pack_numbers(array("i", [len(texts)])), pack_numbers(texts.lengths()), texts.utf8_view()))
 
 
 class HasherState(Struct, frozen=True, array_like=True):
@@ -248,7 +232,7 @@ def _packed_column(block: RowBlock, column: Column) -> bytes:
     """Encode one column of a block for hashing. Text columns newer than the first version are run-length encoded."""
     cells = getattr(block, column.plural)
     if column.type == TEXT and column.since > FIRST_VERSION:
-        counts, texts = runs_of(cells, 0, len(cells))
+        counts, texts = cells.runs(0, len(cells))
         return packed_texts(texts) + pack_numbers(counts)
     if column.type == TEXT:
         return packed_texts(cells)
@@ -264,4 +248,4 @@ def _pack_block(block: RowBlock) -> bytes:
     # Refusals from before command version 4 have no recorded result, and add no bytes.
     refusals = msgpack.encode(block.refusals) if any(refusal.result for refusal in block.refusals) else b""
     # The order of the parts is fixed, because nodes of different releases compare their digests.
-    return b"".join((ids, references, packed_texts(block.failed), *others, refusals))
+    return b"".join((ids, references, packed_texts(joined_texts([block.failed])), *others, refusals))

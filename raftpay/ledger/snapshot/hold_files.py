@@ -19,11 +19,12 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct, msgpack
 
-from raftpay.ledger.row import COLUMNS, TEXT, RowColumns, columns_of, selected
+from raftpay.ledger.row import COLUMNS, TEXT, RowColumns, columns_of
 from raftpay.ledger.snapshot.messages import HoldsFile
 from raftpay.ledger.table_files import TableFiles, TableRef
 from raftpay.ledger.tables.account_columns import pack_numbers, pack_texts, unpack_numbers, unpack_texts
 from raftpay.ledger.tables.holds import PENDING_OPEN, PendingTable, RetainedPart
+from raftpay.native.cells import selected
 
 # A new file is full at a quarter of `group_accounts`, the number of accounts in a table file of accounts. By default
 # that gives 16,384 holds. If fewer than a quarter of those (4,096) are left of a file, they join the next file's holds.

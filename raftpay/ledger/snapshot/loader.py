@@ -60,7 +60,6 @@ from raftpay.ledger.tables.account_columns import (
     number_texts,
     pack_numbers,
     pack_texts,
-    reserve_ids,
     unpack_numbers,
     zeros,
 )
@@ -69,7 +68,6 @@ from raftpay.ledger.tables.account_views import AccountsView
 from raftpay.ledger.tables.accounts import Accounts, PackedAccounts
 from raftpay.ledger.tables.holds import EXPIRED, NANOSECONDS, PENDING_OPEN, RetainedPart
 from raftpay.ledger.tables.ledger_tables import LedgerTables, Version4Start
-from raftpay.ledger.tables.row_store import remember
 from raftpay.ledger.tables.totals import trial_balance
 
 # This translation table maps the low byte of a row's flags to its PENDING bit.
@@ -202,7 +200,7 @@ class _SnapshotLoader:
                 load_group(files, accounts, group, part.changes)
                 # Reserve room only after a group has loaded, which shows that `group_accounts` is not corrupt. The
                 # calls for later groups find that there is room already.
-                reserve_ids(accounts.rows, len(part.groups) * part.group_accounts)
+                accounts.rows.reserve(len(part.groups) * part.group_accounts)
             holds = [load_holds(files, file) for file in part.holds]
         except ValueError as error:
             raise ValueError(f"the ledger snapshot does not fit its table files: {error}") from error
@@ -345,7 +343,7 @@ class _SnapshotLoader:
         for part in self._retained:
             transfers.rows.update(zip(part.cells.ids[:], part.rows, strict=True))
         for block in self._blocks:
-            count += remember(transfers.rows, block)
+            count += transfers.rows.remember(block.ids, block.first)
             tables.failed_ids.update(zip(block.failed, block.refusals, strict=True))
         failed_count = transfers.failed_count - self._blocks[0].first_failed
         if len(transfers.rows) != count or len(tables.failed_ids) != failed_count:
@@ -535,7 +533,7 @@ def _add_accounts(accounts: Accounts, part: AccountsPart, details: AccountDetail
     )
     values = [*[zeros("q", count)] * 4, unpack_numbers("q", part.limits), unpack_numbers("B", part.guards)]
     accounts.extend_packed(packed, values)
-    accounts.details.extend(part.references, details.first_metadata)
+    accounts.details.extend(joined_texts([part.references]), joined_texts([details.first_metadata]))
     if len(accounts.details) != len(accounts):
         raise ValueError(f"found {count} accounts with {len(part.references)} references")
 

@@ -24,7 +24,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from raftpay.ledger.row import RowBlock, join_columns, selected
+from raftpay.ledger.row import RowBlock, join_columns
 from raftpay.ledger.sealed_history import SegmentAccounts, SegmentRows
 from raftpay.ledger.snapshot.digest import StateHasher
 from raftpay.ledger.tables.account_columns import texts_between
@@ -33,8 +33,9 @@ from raftpay.ledger.tables.account_views import AccountsView
 from raftpay.ledger.tables.accounts import Accounts
 from raftpay.ledger.tables.holds import RetainedPart
 from raftpay.ledger.tables.ledger_tables import LedgerTables
-from raftpay.ledger.tables.row_store import forget, forget_successors, rows_of
+from raftpay.ledger.tables.row_store import forget_successors
 from raftpay.ledger.types import ACCOUNT_SEGMENTS_VERSION
+from raftpay.native.cells import row_numbers, selected
 
 # After segments leave memory, the accounts that have no later rows gradually lose their histories. Each command looks
 # at this many histories, plus _TRIMMED_PER_ROW for every row that it added.
@@ -306,9 +307,10 @@ class RowWindow:
         """Free the oldest block of transfer rows, but keep its open holds in memory."""
         transfers = self._tables.transfers
         block = transfers.take_first_block()
+        rows = row_numbers(block.first, block.end)
         if not block.pending_rows:
-            forget(transfers.rows, block.ids, rows_of(block))
-        elif kept := self._keep_open(RetainedPart(rows_of(block), block), block.first_slot, transfers.first_slots[0]):
+            transfers.rows.forget(block.ids, rows)
+        elif kept := self._keep_open(RetainedPart(rows, block), block.first_slot, transfers.first_slots[0]):
             transfers.retained.add(kept)
         if self._tables.evicts_outcomes:
             # The -1 subtracts the block's refunds, so that these totals cover only the blocks that are in memory.
@@ -330,9 +332,9 @@ class RowWindow:
         # The ids and the row numbers of the rows that leave memory.
         gone = (part.cells.ids, part.rows)
         if 1 in is_open:
-            is_gone = is_open.translate(_INVERTED)
+            is_gone = bytes(is_open.translate(_INVERTED))
             gone = selected(part.cells.ids, is_gone), selected(part.rows, is_gone)
-        forget(transfers.rows, *gone)
+        transfers.rows.forget(*gone)
         # `newest` maps the id of an adjusted or partly captured hold to its latest row, while that row is in memory.
         if transfers.newest:
             forget_successors(transfers.newest, *gone)

@@ -29,7 +29,7 @@ from msgspec import Raw, Struct, msgpack, structs
 from raftpay import native
 from raftpay.ledger.row import FIRST_VERSION, LedgerRow, RowBlock, columns_of
 from raftpay.ledger.snapshot.account_files import AccountFileWriter, AccountLayout
-from raftpay.ledger.snapshot.digest import HasherState, runs_of
+from raftpay.ledger.snapshot.digest import HasherState
 from raftpay.ledger.snapshot.hold_files import HoldFileWriter, StoredHolds, open_holds_between
 from raftpay.ledger.snapshot.messages import (
     ACCESS_VERSION,
@@ -65,6 +65,7 @@ from raftpay.ledger.tables.holds import PendingTable, place_of
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.reversed_amounts import entries_of
 from raftpay.ledger.types import CALLERS_VERSION, SETTINGS_VERSION, TABLE_FILES_VERSION
+from raftpay.native.cells import TextColumn
 
 # A view of the accounts is read for this many messages at a time.
 _PARTS_PER_READ: Final = 16
@@ -272,7 +273,7 @@ class LedgerSnapshot:
         yield BlockHead(block.first, block.first_slot, block.first_failed)
         for first, last in spans(min(len(block.ids), self._head.movements - block.first)):
             original_texts = block.texts(FIRST_VERSION)
-            if runs := [runs_of(column, first, last) for column in block.texts(row_version)[len(original_texts) :]]:
+            if runs := [column.runs(first, last) for column in block.texts(row_version)[len(original_texts) :]]:
                 yield RunsPart(
                     [(pack_numbers(counts), encodable_texts(texts, 0, len(texts))) for counts, texts in runs]
                 )
@@ -286,7 +287,7 @@ class LedgerSnapshot:
             ids = block.failed[first:last]
             yield RefusalsPart(ids, block.refusals[first:last]) if self._v4_start else FailedPart(ids)
 
-    def _accounts(self, first: int, last: int, values: list[bytes], references: list[str]) -> AccountsPart:
+    def _accounts(self, first: int, last: int, values: list[bytes], references: TextColumn) -> AccountsPart:
         accounts = self._columns
         *balances, limits, guards = values
         return AccountsPart(
@@ -301,7 +302,7 @@ class LedgerSnapshot:
             balances=balances,
         )
 
-    def _account_details(self, first: int, last: int, metadata: list[str]) -> AccountDetailsPart:
+    def _account_details(self, first: int, last: int, metadata: TextColumn) -> AccountDetailsPart:
         accounts = self._columns
         return AccountDetailsPart(
             callers=encodable_texts(texts_between(accounts.callers, first, last), 0, last - first),

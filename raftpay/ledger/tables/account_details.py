@@ -12,10 +12,10 @@ from typing import Final, NamedTuple, cast
 
 from msgspec import msgpack
 
-from raftpay.ledger.row import new_texts
 from raftpay.ledger.slices import Slices, run_slices
 from raftpay.ledger.table_files import TableFiles, TableRef
-from raftpay.ledger.tables.account_columns import count_bytes, encodable_texts, texts_between
+from raftpay.ledger.tables.account_columns import encodable_texts, texts_between
+from raftpay.native.cells import TextColumn
 
 GROUP_ACCOUNTS: Final = 65_536
 PAGE_ACCOUNTS: Final = 16
@@ -33,8 +33,8 @@ _EMPTY_PAGE: Final = ([""] * PAGE_ACCOUNTS, [""] * PAGE_ACCOUNTS)
 class _Group(NamedTuple):
     """The details of one group of accounts, while they are in memory."""
 
-    references: list[str]
-    metadata: list[str]
+    references: TextColumn
+    metadata: TextColumn
 
 
 class AccountDetails:
@@ -46,7 +46,7 @@ class AccountDetails:
         self._files = files
         self.group_accounts = group_accounts
         # The groups in files come first. The last group is in memory, and is never full.
-        self._groups: list[_Group | TableRef] = [_Group(new_texts(), new_texts())]
+        self._groups: list[_Group | TableRef] = [_Group(TextColumn(), TextColumn())]
         # The details that were read for the command that is being applied, by account number.
         self._prefetched: dict[int, Details] = {}
 
@@ -129,10 +129,10 @@ class AccountDetails:
 
     # ---- ranges of accounts
 
-    def between(self, first: int, last: int) -> tuple[list[str], list[str]]:
-        """Return the references and the metadata of the accounts [first, last), as columns like `new_texts`."""
-        references = new_texts()
-        metadata = new_texts()
+    def between(self, first: int, last: int) -> tuple[TextColumn, TextColumn]:
+        """Return the references and the metadata of the accounts [first, last)."""
+        references = TextColumn()
+        metadata = TextColumn()
         for group, start, end in self._pieces(first, last):
             if isinstance(group, _Group):
                 if end - start == last - first:
@@ -153,8 +153,8 @@ class AccountDetails:
         """Return the size of the metadata of the accounts [first, last) as UTF-8."""
         pieces = [*self._pieces(first, last)]
         if all(isinstance(group, _Group) for group, _, _ in pieces):
-            return sum(count_bytes(cast(_Group, group).metadata, start, end) for group, start, end in pieces)
-        return count_bytes(self.between(first, last)[1], 0, last - first)
+            return sum(cast(_Group, group).metadata.count_bytes(start, end) for group, start, end in pieces)
+        return self.between(first, last)[1].count_bytes(0, last - first)
 
     def _pieces(self, first: int, last: int) -> Iterator[tuple[_Group | TableRef, int, int]]:
         """Yield each group that has some of the accounts [first, last), and the range of their places in it."""
@@ -171,9 +171,9 @@ class AccountDetails:
         group.references.append(reference)
         group.metadata.append(metadata)
         if len(group.references) == self.group_accounts:
-            self._groups.append(_Group(new_texts(), new_texts()))
+            self._groups.append(_Group(TextColumn(), TextColumn()))
 
-    def extend(self, references: list[str], metadata: list[str]) -> None:
+    def extend(self, references: TextColumn, metadata: TextColumn) -> None:
         """Append the details of several accounts. Raises ValueError if the two columns differ in length."""
         if len(references) != len(metadata):
             raise ValueError(f"found {len(references)} references, but the metadata of {len(metadata)} accounts")
@@ -185,7 +185,7 @@ class AccountDetails:
             group.references.extend(references if is_whole else texts_between(references, first, last))
             group.metadata.extend(metadata if is_whole else texts_between(metadata, first, last))
             if len(group.references) == self.group_accounts:
-                self._groups.append(_Group(new_texts(), new_texts()))
+                self._groups.append(_Group(TextColumn(), TextColumn()))
             first = last
 
     def pop(self) -> None:
@@ -226,7 +226,7 @@ def _pages(group: _Group) -> Iterable[bytes]:
     """Yield the blocks of a group's file. A block whose texts are all empty has no bytes, and so needs no read."""
     for first in range(0, len(group.references), PAGE_ACCOUNTS):
         last = min(first + PAGE_ACCOUNTS, len(group.references))
-        is_empty = not (count_bytes(group.references, first, last) or count_bytes(group.metadata, first, last))
+        is_empty = not (group.references.count_bytes(first, last) or group.metadata.count_bytes(first, last))
         yield b"" if is_empty else _encode([encodable_texts(texts, first, last) for texts in group])
 
 

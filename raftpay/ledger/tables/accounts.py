@@ -2,7 +2,7 @@
 
 Accounts are stored as a struct of arrays: column[row] belongs to account number `row`, in order of creation. Columns
 are changed in place and never replaced, because other modules keep references to them for speed. With compiled code, an
-account costs no Python object (account_columns.py).
+account costs no Python object (native/cells.py).
 
 Only an account's balances, limit, guards and metadata ever change. Whoever changes one of them must call `save` first,
 so that views of earlier moments stay right (account_views.py).
@@ -11,9 +11,9 @@ In this module, `row` always means an account's number. Only `first_row` and `fi
 which are its transfers, expiries and notes (row.py).
 """
 
-import sys
 from array import array
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 from msgspec import Struct
@@ -21,17 +21,10 @@ from msgspec import Struct
 from raftpay.ledger.fields import decode_metadata, encode_metadata
 from raftpay.ledger.flags import CLOSED, FROZEN, LIMITS_CREDITS, LIMITS_DEBITS, OPENED_CLOSED
 from raftpay.ledger.records import AccountRecord, AccountStatus
-from raftpay.ledger.row import new_texts
 from raftpay.ledger.sealed_history import BalanceColumns
 from raftpay.ledger.tables.account_columns import (
     LONG_ACCOUNTS,
     SparseColumn,
-    extend_numbered,
-    index_ids,
-    move_to_own_pages,
-    new_id_index,
-    new_interned_texts,
-    numbered,
     pack_numbers,
     pack_texts,
     texts_between,
@@ -41,6 +34,7 @@ from raftpay.ledger.tables.account_columns import (
 from raftpay.ledger.tables.account_details import AccountDetails, Details
 from raftpay.ledger.tables.account_views import AccountsView, SavedValues
 from raftpay.ledger.types import Account
+from raftpay.native.cells import InternedTexts, Names, TextColumn, move_to_own_pages
 
 # A view begins a new SavedValues only if the current one has this many entries, so that a reader has few to visit.
 _SAVED_MIN: Final = 4096
@@ -89,10 +83,10 @@ class Accounts:
     )
 
     def __init__(self) -> None:
-        self.ids = new_texts()
+        self.ids = TextColumn()
         # Maps an account's id to its number, which is its index in every column.
-        self.rows = new_id_index(self.ids)
-        self.currencies = new_interned_texts()
+        self.rows = Names(self.ids)
+        self.currencies = InternedTexts()
         self.details = AccountDetails()
         self.codes = array("H")
         self.flags = array("H")
@@ -106,7 +100,7 @@ class Accounts:
         self.created_at = array("q")
         # `callers` says who opened each account, and `first_rows` how many rows the ledger had at that moment. Accounts
         # from before command version 4 have "" and 0.
-        self.callers = new_interned_texts()
+        self.callers = InternedTexts()
         self.first_rows = array("q")
         # The current metadata, by account number, for accounts whose metadata has changed since the opening.
         self.changed_metadata = SparseColumn[str]()
@@ -137,7 +131,7 @@ class Accounts:
         row = len(self.ids)
         self.ids.append(event.id)
         self.rows[event.id] = row
-        self.currencies.append(sys.intern(event.currency))
+        self.currencies.append(event.currency)
         self.details.append(event.reference, encode_metadata(event.metadata))
         self.codes.append(event.code)
         self.flags.append(event.flags)
@@ -145,7 +139,7 @@ class Accounts:
         self.guards.append(event.flags & (LIMITS_DEBITS | LIMITS_CREDITS) | closed)
         self.limits.append(event.overdraft_limit)
         self.created_at.append(created_at)
-        self.callers.append(sys.intern(caller))
+        self.callers.append(caller)
         self.first_rows.append(first_row)
         self.stamps.append(self.view_number)
         for balances in self.balance_columns():
@@ -167,7 +161,10 @@ class Accounts:
         When the table reaches LONG_ACCOUNTS, its columns get memory in which they can grow without being copied.
         """
         if before < LONG_ACCOUNTS <= len(self.ids):
-            move_to_own_pages(self._all_columns())
+            for column in self._all_columns():
+                # The move needs address space for a moment. A column that stays where it is only grows more slowly.
+                with suppress(MemoryError):
+                    move_to_own_pages(column)
 
     def balance_columns(self) -> BalanceColumns:
         """Return the balance columns in their fixed order: debits pending and posted, credits pending and posted."""
@@ -184,7 +181,7 @@ class Accounts:
     def _fixed_numbers(self) -> tuple["array[int]", ...]:
         return self.codes, self.flags, self.created_at, self.first_rows
 
-    def _all_columns(self) -> tuple["list[str] | array[int]", ...]:
+    def _all_columns(self) -> tuple["TextColumn | InternedTexts | array[int]", ...]:
         return self.ids, self.currencies, self.callers, *self._fixed_numbers(), *self._viewed_columns()
 
     # Views.
@@ -220,8 +217,8 @@ class Accounts:
 
     def packed(self, first: int, last: int) -> PackedAccounts:
         """Return the columns of the accounts [first, last) that never change. Any thread may call this."""
-        currencies, currency_indexes = numbered(self.currencies, first, last)
-        callers, caller_indexes = numbered(self.callers, first, last)
+        currencies, currency_indexes = self.currencies.numbered(first, last)
+        callers, caller_indexes = self.callers.numbered(first, last)
         return PackedAccounts(
             pack_texts(texts_between(self.ids, first, last)),
             (currencies, pack_numbers(currency_indexes)),
@@ -241,7 +238,7 @@ class Accounts:
         self.ids.extend(ids)
         for texts, (distinct, numbers) in ((self.currencies, packed.currencies), (self.callers, packed.callers)):
             try:
-                extend_numbered(texts, distinct, unpack_numbers("i", numbers))
+                texts.extend_numbered(distinct, unpack_numbers("i", numbers))
             except IndexError as error:
                 raise ValueError("a stored account has a currency or a caller that is not listed") from error
         fixed = packed.codes, packed.flags, packed.created_at, packed.first_rows
@@ -252,7 +249,7 @@ class Accounts:
         self.stamps.extend(array("I", [self.view_number]) * len(ids))
         if any(len(column) != len(self) for column in self._all_columns()):
             raise ValueError(f"the columns of the stored accounts from number {first} on differ in length")
-        index_ids(self.rows, self.ids, first)
+        self.rows.remember(first)
         if len(self.rows) != len(self):
             raise ValueError(f"found {len(self)} stored accounts with {len(self.rows)} distinct ids")
         self.note_grown(first)

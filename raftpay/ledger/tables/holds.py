@@ -19,7 +19,8 @@ from typing import Final
 from raftpay import native
 from raftpay.ledger.flags import PENDING, POST, VOID
 from raftpay.ledger.records import PendingStatus
-from raftpay.ledger.row import LedgerRow, RowColumns, join_columns, selected
+from raftpay.ledger.row import LedgerRow, RowColumns, join_columns
+from raftpay.native.cells import selected
 
 EXPIRIES_PER_COMMAND_MAX: Final = 1000
 NANOSECONDS: Final = 10**9
@@ -263,7 +264,7 @@ class RetainedPart:
 
     def only(self, is_kept: Sequence[int]) -> "RetainedPart":
         """Return a copy with only those holds whose entry in `is_kept` is 1."""
-        return RetainedPart(selected(self.rows, is_kept), self.cells.only(is_kept))
+        return RetainedPart(selected(self.rows, bytes(is_kept)), self.cells.only(is_kept))
 
 
 class RetainedHolds:

@@ -13,67 +13,21 @@ command needs from disk are *prefetched* before it is applied (query/history.py)
 
 from array import array
 from bisect import bisect_right
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, MutableMapping
+from collections.abc import Iterable, Iterator
 
-from raftpay import native
 from raftpay.ledger.flags import PENDING, REVERSAL
 from raftpay.ledger.row import LedgerRow, RowBlock
 from raftpay.ledger.system_rows import hold_id
 from raftpay.ledger.tables.holds import RetainedHolds
 from raftpay.ledger.tables.reversed_amounts import LEVELS_MAX, ReversedAmounts
-
-if native.IS_COMPILED:
-
-    class _CompiledRows(native.IdRows, MutableMapping[str, int]):
-        """Completes the compiled id index with the mapping methods that are not worth compiling."""
-
-        __slots__ = ()
-
-        def __iter__(self) -> Iterator[str]:
-            return map(self.id_of, self.rows())
+from raftpay.native.cells import IdRows, TextColumn
 
 
-def id_rows(id_of: Callable[[int], str]) -> MutableMapping[str, int]:
-    """Return an empty mapping from ids to row numbers.
-
-    The compiled mapping stores only hashes of ids, and calls `id_of(row)` to get the id of a row.
-    """
-    return _CompiledRows(id_of) if native.IS_COMPILED else {}
-
-
-def rows_of(block: RowBlock) -> "array[int]":
-    """Return the row numbers of the block."""
-    if native.IS_COMPILED:
-        return native.applying.row_numbers(block.first, block.end)
-    return array("q", range(block.first, block.end))
-
-
-def forget(rows: MutableMapping[str, int], ids: list[str], numbers: "array[int]") -> None:
-    """Remove the ids from the index `rows`. `numbers` has the row number of each id."""
-    if native.IS_COMPILED and isinstance(rows, native.IdRows):
-        rows.forget(ids, numbers)
-    else:
-        # A deque of length 0 runs the deletions without a Python loop. Rows with an empty id are not in the index.
-        deque(map(rows.__delitem__, filter(None, ids)), maxlen=0)
-
-
-def forget_successors(newest: MutableMapping[str, int], ids: list[str], numbers: "array[int]") -> None:
+def forget_successors(newest: IdRows, ids: TextColumn, numbers: "array[int]") -> None:
     """Remove holds from the index `newest` if their newest row is one of these rows, given by `ids` and `numbers`."""
-    if native.IS_COMPILED and isinstance(newest, native.IdRows):
-        newest.forget_successors(ids, numbers)
-        return
-    for hold, row in zip(map(hold_id, ids), numbers, strict=True):
-        if newest.get(hold) == row:
-            del newest[hold]
-
-
-def remember(rows: MutableMapping[str, int], block: RowBlock) -> int:
-    """Add the block's ids to the index `rows`, and return how many of its rows have an id."""
-    if native.IS_COMPILED and isinstance(rows, native.IdRows):
-        return rows.remember(block.ids, block.first)
-    rows.update((id_, row) for row, id_ in enumerate(block.ids, start=block.first) if id_)
-    return len(block.ids) - block.ids.count("")
+    # Only the id of a successor or of an audit event has a space.
+    for place in ids.places_with(b" ", is_whole=False):
+        newest.forget_row(hold_id(ids[place]), numbers[place])
 
 
 class _Ids:
@@ -135,9 +89,9 @@ class RowStore:
         # The number of history segments before the row `self.base`.
         self.base_segment = 0
         # Maps the id of each transfer in memory to its row number.
-        self.rows = id_rows(ids.of_row)
+        self.rows = IdRows(ids.of_row)
         # Maps the id of an adjusted or partly captured hold to its newest row, while that row is in memory.
-        self.newest = id_rows(lambda row: hold_id(ids.of_row(row)))
+        self.newest = IdRows(lambda row: hold_id(ids.of_row(row)))
         # These three dicts keep the rows from disk that the current command needs, by id: the newest rows of changed
         # holds, the transfers that the command names, and the legs of the transactions that it reverses.
         self.prefetched_newest: dict[str, LedgerRow] = {}

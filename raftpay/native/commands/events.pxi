@@ -292,7 +292,7 @@ cdef inline bint _has_valid_form(Event *event) noexcept:
 
 
 cdef inline uint64 _fingerprint(Slice text) noexcept:
-    return hash_of(text.at, text.size) if text.size else 0
+    return hash_of(text)
 
 
 cdef inline int _scanned_flags(Event *event) noexcept:

@@ -36,7 +36,7 @@ cdef class CommandApplier(TransferRules):
         cdef Event *event
         cdef Py_ssize_t place
         cdef Row row
-        ids.reserve(command._id_bytes)
+        ids.reserve(0, command._id_bytes)
         _reserve(ids._ends, command._count)
         for place in range(command._count):
             if command._events[place].id.size:
@@ -159,12 +159,12 @@ cdef class CommandApplier(TransferRules):
                 event = &command._events[place + 2 * STEP]
                 event.debit, event.credit = names.guess(event.debit_fingerprint), names.guess(event.credit_fingerprint)
             if 0 <= place + STEP < command._count:
-                names.prefetch_name(command._events[place + STEP].debit)
-                names.prefetch_name(command._events[place + STEP].credit)
+                names._texts.prefetch_text(command._events[place + STEP].debit)
+                names._texts.prefetch_text(command._events[place + STEP].credit)
             if place >= 0:
                 event = &command._events[place]
-                event.debit = names.confirmed(event.debit, event.debit_fingerprint, command.slice(event.debit_account))
-                event.credit = names.confirmed(event.credit, event.credit_fingerprint, command.slice(event.credit_account))
+                event.debit = _confirmed(names, event.debit, event.debit_fingerprint, command.slice(event.debit_account))
+                event.credit = _confirmed(names, event.credit, event.credit_fingerprint, command.slice(event.credit_account))
                 event.likely_debit, event.likely_credit = event.debit, event.credit
         return 0
 

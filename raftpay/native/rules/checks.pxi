@@ -78,3 +78,9 @@ cdef int _check_adjustment(Balances *of, Row *row, Row *hold, int64 total, bint 
     if not may_debit:
         return TARGET_NOT_PERMITTED
     return _check_open(of, row) or (_check_limits(of, row, rest - hold.amount) if rest > hold.amount else CREATED)
+
+
+cdef inline int32_t _confirmed(Names names, int32_t guess, uint64 fingerprint, Slice name) noexcept:
+    if not name.size:
+        return UNNAMED
+    return guess if guess >= 0 and _is_same(names._texts.slice(guess), name) else names.row_of(fingerprint, name)

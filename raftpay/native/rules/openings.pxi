@@ -150,7 +150,7 @@ cdef class AccountBatch:
         prefetch(self._names.slot(fingerprint))
         if event.metadata.size:
             # The text is written straight to its place in the column, while the slot of the id is being loaded.
-            metadata.reserve(3 * <Py_ssize_t>event.metadata.size)
+            metadata.reserve(0, 3 * <Py_ssize_t>event.metadata.size)
             end = PyByteArray_AS_STRING(metadata._data) + metadata._size
             size = _put_metadata(end, payload, Extent(0, 0), event.metadata)
             if not size:

@@ -168,9 +168,9 @@ cdef class TypedRows:
         cdef Py_ssize_t count = command._count + command._transaction_count + command._successors + SPARE_CELLS
         for column in self.numbers:
             _reserve(<array>column, count)
-        self.ids.reserve(command._id_bytes)
-        self.references.reserve(command._reference_bytes)
-        self.target_ids.reserve(command._target_bytes)
+        self.ids.reserve(0, command._id_bytes)
+        self.references.reserve(0, command._reference_bytes)
+        self.target_ids.reserve(0, command._target_bytes)
         for texts in (self.ids, self.references, self.target_ids, self.callers, self.metadata, self.transaction_ids):
             _reserve((<TextColumn>texts)._ends, count)
         return 0
@@ -365,7 +365,7 @@ cdef class Tables:
         """Read the row with this id, or only its outline, into `row`. Return False if no row in memory has the id."""
         cdef uint64 place = fingerprint
         while self._rows.slot(place).number:
-            if self._rows.slot(place).fingerprint == fingerprint:
+            if self._rows.slot(place).key == fingerprint:
                 if is_outline:
                     self._read_outline(self._rows.slot(place).number - 1, row)
                 else:
@@ -379,7 +379,7 @@ cdef class Tables:
         """Read the row that a target id refers to, like RowStore.target. Return False if it is not in memory."""
         cdef uint64 place = fingerprint
         while self._newest.slot(place).number:
-            if self._newest.slot(place).fingerprint == fingerprint:
+            if self._newest.slot(place).key == fingerprint:
                 self._read(self._newest.slot(place).number - 1, row)
                 if _is_same(_hold_id(row.id), id_):
                     return True
@@ -388,9 +388,9 @@ cdef class Tables:
 
     cdef int _prefetch_row(self, Event *event, int step, bint is_outline) except -1:
         """Prefetch what `_find_target` will read, in two steps. Step 1 also notes the target's accounts."""
-        cdef int64 row = self._newest.likely_row(event.target_fingerprint) if self._newest._count else -1
+        cdef int64 row = self._newest.first_with(event.target_fingerprint) if self._newest._count else -1
         if row < 0:
-            row = self._rows.likely_row(event.target_fingerprint)
+            row = self._rows.first_with(event.target_fingerprint)
         if row < 0:
             return 0
         cdef TypedRows typed = self._typed_of_row(row)
