@@ -115,6 +115,9 @@ cdef class IdRows:
             raise KeyError(id_)
         self.remove(slot.key, slot.number - 1)
 
+    def __iter__(self):
+        return iter([id_ for id_, _ in self.items()])
+
     def items(self):
         cdef RowShard shard
         cdef Bits place
