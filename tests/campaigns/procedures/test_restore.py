@@ -1,4 +1,4 @@
-"""Follows backups.md, restore.md and after-a-loss.md, and the cases of recovery-rules.md, on running sites."""
+"""Follows backups.md, restore.md, after-a-loss.md, and a standby's way past a gap in standby.md, on running sites."""
 
 import re
 import shutil
@@ -86,7 +86,7 @@ def new_host_of(node):
 
 
 def stop_the_old_cluster_and_move_n3(site):
-    """Follow steps 2 to 7 of "Stop the old cluster", and install n3's new host as in "Restore the backup"."""
+    """Follow steps 2 to 7 of "Stop the old cluster", and install n3's new host as in "Restore on each host"."""
     left = ["n1", "n6"]
     steps.move_data_aside(site, *left)
     steps.fetch_old_data(site, *left)

@@ -1,4 +1,4 @@
-"""Follows standby.md and leases.md, and the runbook's steps for a new backup key, at two running sites."""
+"""Follows standby.md, and the runbook's steps for a new backup key, at two running sites."""
 
 import re
 from dataclasses import replace

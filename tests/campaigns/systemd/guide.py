@@ -96,7 +96,7 @@ def restore_on_the_first_host() -> str:
 
 def restore_on_the_other_hosts(ticket: str) -> str:
     function = restore_on_the_first_host().partition("began=")[0]
-    return function + block("restore-other-hosts", ("2 3 4 5", "3 4"), ("TICKET", ticket))
+    return function + block("restore-other-hosts", ("2 3", "3 4"), ("TICKET", ticket))
 
 
 def read_restore_log(node: str, began: str) -> str:
@@ -104,7 +104,7 @@ def read_restore_log(node: str, began: str) -> str:
 
 
 def start_restored_nodes() -> str:
-    return block("start-restored-nodes", ("1 2 3 4 5", "1 3 4"))
+    return block("start-restored-nodes", ("1 2 3", "1 3 4"))
 
 
 def restore() -> str:
