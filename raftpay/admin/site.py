@@ -203,7 +203,7 @@ def _add_relay(config: ClusterConfig, relay: SiteProcess, addresses: Sequence[st
         endpoint["allow_http"] = True
     # The file is private because the URL may contain a password.
     write_secret(
-        folder / "relay.toml", "# docs/reference/relay.md explains all keys." + section("webhook.main", endpoint)
+        folder / "relay.toml", "# docs/develop/relay.md explains all keys." + section("webhook.main", endpoint)
     )
     metrics = f" --metrics {relay.listen}" if relay.listen else ""
     add_unit(folder.parent, "raftpay-relay.service", {f" --metrics 0.0.0.0:{RELAY_METRICS_PORT}": metrics})

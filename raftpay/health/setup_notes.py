@@ -90,7 +90,7 @@ def zone_notes(voters: Mapping[str, str], down: Collection[str] = ()) -> list[st
         if len(outside) < majority:
             notes.append(
                 f"The loss of zone {zone} would stop payments: it has {len(voters) - len(outside)} of the "
-                f"{len(voters)} voters. To survive that, spread them over three zones: see docs/operate/deploy.md#zones"
+                f"{len(voters)} voters. To survive that, spread them over three zones: see docs/concepts/topologies.md"
             )
         elif len(set(outside) - set(absent)) < majority <= len(voters) - len(absent):
             verb = "is" if len(absent) == 1 else "are"

@@ -23,9 +23,9 @@ def host_of(node: str) -> str:
 
 
 def for_hosts_of(nodes, script: str) -> str:
-    """Adapt a loop of the manual, which runs over the hosts of n1 to n5, to these nodes."""
-    assert "for n in 1 2 3 4 5" in script
-    script = script.replace("1 2 3 4 5", " ".join(node[1:] for node in nodes))
+    """Adapt a loop of the manual, which runs over the hosts of n1 to n3, to these nodes."""
+    assert "for n in 1 2 3;" in script
+    script = script.replace("1 2 3", " ".join(node[1:] for node in nodes))
     if nodes[0].startswith("s"):
         script = script.replace("host$n", "far$n").replace("n$n", "s$n")
     return script

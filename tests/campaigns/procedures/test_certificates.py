@@ -1,4 +1,4 @@
-"""Replaces the CAs of running deployments, by docs/operate/access.md and secrets.md."""
+"""Replaces the CAs of running deployments, by docs/operate/secrets.md."""
 
 import shutil
 

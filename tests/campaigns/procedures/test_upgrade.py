@@ -15,12 +15,8 @@ from tests.releases.table import LAST, PRESENT, unpack
 
 pytestmark = pytest.mark.usefixtures("earlier_releases", "outside_programs")
 
-# These changes fit the manual's configuration of Prometheus to three nodes and one gateway.
-TARGETS = {
-    ', "host4:9701", "host5:9701"': "",
-    '"gateway1:7300", "gateway2:7300"': '"host1:7300"',
-    '"relay1:9702", "relay2:9702"': "",
-}
+# These changes fit the manual's configuration of Prometheus to one gateway and no relay.
+TARGETS = {', "host2:7300"': "", '"host2:9702", "host3:9702"': ""}
 
 
 def install_release(site, node, source):

@@ -1,4 +1,4 @@
-"""The manual's own commands, cut down from five hosts to one in each zone, and with a folder in place of the bucket."""
+"""The manual's own commands, with a folder in place of the bucket."""
 
 from pathlib import Path
 from typing import Final
@@ -7,7 +7,7 @@ from tests.manual import block
 
 # Not below /mnt/backup or /run, where the unit lets a node write anyway.
 BACKUP: Final = Path("/var/local/pay")
-NODES: Final = ("n1", "n3", "n4")
+NODES: Final = ("n1", "n2", "n3")
 
 
 def for_node(text: str, node: str) -> str:
@@ -19,15 +19,14 @@ def host_of(node: str) -> str:
 
 
 _FOLDER: Final = ("s3://pay-backup/pay", BACKUP.as_uri())
-_LEFT_OUT: Final = (" --node n2=host2", ",n2", " --node n5=host5", ",n5", " --backup-env aws.env")
 
 
 def init() -> str:
-    return block("init-cluster", _FOLDER, *((text, "") for text in _LEFT_OUT))
+    return block("init-cluster", _FOLDER, (" --backup-env aws.env", ""))
 
 
 def install(*nodes: str) -> str:
-    return block("install-hosts", ("1 2 3 4 5", " ".join(node.removeprefix("n") for node in nodes)))
+    return block("install-hosts", ("1 2 3", " ".join(node.removeprefix("n") for node in nodes)))
 
 
 def status_on_a_host() -> str:
@@ -56,9 +55,7 @@ def offer_old_wheel(node: str, wheel: str) -> str:
 
 def manage_access() -> str:
     tokens = block("add-token") + block("add-limited-token") + block("rotate-token") + block("revoke-token")
-    return (
-        tokens + block("renew-certificates", (" n2", "")) + block("copy-certificates") + block("install-certificates")
-    )
+    return tokens + block("renew-certificates") + block("copy-certificates") + block("install-certificates")
 
 
 def backup_upkeep() -> str:
@@ -96,7 +93,7 @@ def restore_on_the_first_host() -> str:
 
 def restore_on_the_other_hosts(ticket: str) -> str:
     function = restore_on_the_first_host().partition("began=")[0]
-    return function + block("restore-other-hosts", ("2 3", "3 4"), ("TICKET", ticket))
+    return function + block("restore-other-hosts", ("TICKET", ticket))
 
 
 def read_restore_log(node: str, began: str) -> str:
@@ -104,7 +101,7 @@ def read_restore_log(node: str, began: str) -> str:
 
 
 def start_restored_nodes() -> str:
-    return block("start-restored-nodes", ("1 2 3", "1 3 4"))
+    return block("start-restored-nodes")
 
 
 def restore() -> str:

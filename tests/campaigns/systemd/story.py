@@ -31,7 +31,7 @@ from tests.hosts import NETWORK, Hosts
 from tests.releases.table import LAST
 
 DEADLINE_S: Final = 180
-GATEWAYS: Final = ("n1", "n3")
+GATEWAYS: Final = ("n1", "n2")
 DESK: Final = f"{NETWORK}1"
 SHOP: Final = "shop.example"
 VERIFY_HOST: Final = "verify"
@@ -130,10 +130,10 @@ class Story:
         assert [self._of_unit(node, "MainPID") for node in NODES] == before, "a node was restarted"
 
     def lose_a_volume(self) -> None:
-        self._machines["n3"].sudo("systemctl stop raftpay@n3; rm -r /var/lib/raftpay; mkdir /var/lib/raftpay")
+        self._machines["n2"].sudo("systemctl stop raftpay@n2; rm -r /var/lib/raftpay; mkdir /var/lib/raftpay")
         self.wait_for_payments()
-        assert "Warning" not in do(guide.install("n3"), self._folder)
-        self._wait_until_ready("n3")
+        assert "Warning" not in do(guide.install("n2"), self._folder)
+        self._wait_until_ready("n2")
 
     def reboot_the_leader(self) -> None:
         leader = self._leader()
@@ -178,9 +178,9 @@ class Story:
         self._stop_the_old_cluster("old")
         for step in (guide.move_data_aside, guide.fetch_old_data):
             assert shell(step("n1"), self._site).returncode != 0, "a repeated step has overwritten the old data"
-        # The host of n4 is a new one.
-        self._machines["n4"].sudo("rm -r /var/lib/raftpay")
-        do(guide.install("n4") + guide.move_data_aside("n4"), self._folder)
+        # The host of n3 is a new one.
+        self._machines["n3"].sudo("rm -r /var/lib/raftpay")
+        do(guide.install("n3") + guide.move_data_aside("n3"), self._folder)
         began = do(f"{guide.restore_on_the_first_host()}echo $began", self._site).split()[-1]
         ticket = self._wait_for_restore("n1", began, r"can begin now, with --join (\S+)")
         do(guide.restore_on_the_other_hosts(ticket), self._site)

@@ -28,15 +28,15 @@ def build_wheels(folder: Path) -> None:
 
 
 def test_the_manual_has_the_commands_that_the_hosts_are_given() -> None:
-    assert "n2" not in guide.init()
-    assert "for n in 1 3 4;" in guide.install(*guide.NODES)
+    assert "aws.env" not in guide.init()
+    assert "for n in 2;" in guide.install("n2")
     assert "host3" in guide.renew("n3")
     assert "raftpay@n3" in guide.upgrade("n3")
     assert all([guide.check(), guide.backup_upkeep()])
     assert "old.whl host3:" in guide.offer_old_wheel("n3", "old.whl")
     assert "new.whl[server]" in guide.set_up_verify_host("new.whl")
-    assert "in 3 4;" in guide.restore_on_the_other_hosts("ticket")
-    assert "in 1 3 4;" in guide.start_restored_nodes()
+    assert "in 2 3;" in guide.restore_on_the_other_hosts("ticket")
+    assert "in 1 2 3;" in guide.start_restored_nodes()
     assert "host3" in guide.read_restore_log("n3", "0")
     for step in (guide.move_data_aside, guide.fetch_old_data, guide.copy_restored_data):
         assert "host3" in step("n3")

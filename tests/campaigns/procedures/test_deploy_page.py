@@ -1,5 +1,6 @@
-"""The five hosts of docs/operate/deploy.md get a bucket, Prometheus and a further gateway, and shrink to three."""
+"""Follows docs/operate/deploy.md. Three hosts get Prometheus and a further gateway, and five shrink to three."""
 
+import re
 from contextlib import closing
 
 import pytest
@@ -14,14 +15,13 @@ from tests.scripted_s3 import error
 pytestmark = pytest.mark.usefixtures("outside_programs", "scripted_s3")
 
 
-def deploy_as_written(machines, bucket, receiver):
-    """The bucket accepts only the key of aws.env."""
+def deploy_as_written(machines, bucket, receiver, init):
+    """`init` is the command of step 5. The bucket accepts only the key of aws.env."""
     refusal = error(403, "InvalidAccessKeyId")
     bucket.script = lambda request: None if "=pay-key/" in request.headers["authorization"] else refusal
     (machines.operator / "aws.env").write_text("AWS_ACCESS_KEY_ID=pay-key\nAWS_SECRET_ACCESS_KEY=x\nAWS_REGION=none\n")
-    site = Site(machines, "pay", ["n1", "n2", "n3", "n4", "n5"])
-    own_receiver = ("--webhook https://shop.example/raftpay", webhook_options(receiver))
-    site.run(block("init-cluster", own_receiver), on=machines.operator)
+    site = Site(machines, "pay", re.findall(r"--node (\w+)", init))
+    site.run(init, on=machines.operator)
     receiver.secret = (site.folder / "webhook.secret").read_text().strip()
     bootstrap(site)
     site.wait_for_success(f"{block('load-bucket-variables').strip()}\n{block('check-deployment')}")
@@ -34,7 +34,7 @@ def add_a_gateway(site):
         "scp tls/gateway-edge.crt host9:gateway.crt; scp tls/gateway-edge.key host9:gateway.key\n"
         "ssh host9 mkdir tls; scp tls/nodes-ca.crt host9:tls/"
     )
-    serve = block("start-gateway", ("--address pay", "--address host"), ("0.0.0.0", "host9"))
+    serve = block("start-gateway", ("0.0.0.0", "host9"))
     with site.machines.start(serve, on="host9", output=None):
         pay_through(site, "https://host9:7300/ledger")
 
@@ -51,18 +51,31 @@ def shrink_to_three(site):
     site.restart("n2")
 
 
-def test_five_hosts_are_deployed_monitored_and_shrunk_to_three(machines, scripted_s3, receiver):
-    site = deploy_as_written(machines, scripted_s3, receiver)
-    hosts = {"gateway1": "host1", "gateway2": "host3", "relay1": "host3", "relay2": "host4"}
+def test_three_hosts_are_deployed_and_monitored(machines, scripted_s3, receiver):
+    init = block("init-cluster", ("--webhook https://shop.example/raftpay", webhook_options(receiver)))
+    site = deploy_as_written(machines, scripted_s3, receiver, init)
 
-    with closing(Prometheus(site, hosts)) as prometheus, Shop(site) as shop:
+    with closing(Prometheus(site, {})) as prometheus:
         add_a_gateway(site)
-        wait_until(lambda: prometheus.count_healthy_targets() == 9, "five nodes, two gateways and two relays are up")
+        wait_until(lambda: prometheus.count_healthy_targets() == 7, "three nodes, two gateways and two relays are up")
         assert prometheus.jobs_of("raftpay_is_leader") == {"raftpay"}
         assert prometheus.jobs_of("raftpay_gateway_reaches_ledger") == {"raftpay-gateway"}
         assert prometheus.jobs_of('{__name__=~"raftpay_relay_.+"}') == {"raftpay-relay"}
         assert "RaftpayNoLeader" in prometheus.alert_names()
 
+    assert "3 of 3 nodes up" in site.run("raftpay status").text
+    site.check_payments()
+    wait_for_webhooks(site, receiver)
+
+
+def test_five_hosts_are_deployed_and_shrunk_to_three(machines, scripted_s3, receiver):
+    init = block("init-five-hosts", ("--webhook https://shop.example/raftpay", webhook_options(receiver)))
+    site = deploy_as_written(machines, scripted_s3, receiver, init)
+    five_nodes = {'"host3:9701"': '"host3:9701", "host4:9701", "host5:9701"'}
+    services = {"host2:7300": "host3:7300", "host2:9702": "host4:9702"}
+
+    with closing(Prometheus(site, five_nodes | services)) as prometheus, Shop(site) as shop:
+        wait_until(lambda: prometheus.count_healthy_targets() == 9, "five nodes, two gateways and two relays are up")
         shrink_to_three(site)
         prometheus.remove_targets(machines.translate("host4:9701"), machines.translate("host5:9701"))
         wait_until(lambda: prometheus.count_healthy_targets() == 7, "the removed nodes are no targets")
