@@ -1,17 +1,14 @@
-"""The documentation is true: its links resolve, its examples run, its commands exist, its reference is up to date.
+"""The documentation is true: its links resolve, its commands exist, and its reference is up to date.
 
-In a page, all `python` blocks run as one program, and a comment behind a `print` is what that line must print. A `py`
-block is a fragment, which only has to compile. Words in capitals and `…` are placeholders in a command line.
+A `py` block is a fragment, which only has to compile. Words in capitals and `…` are placeholders in a command line.
+test_tutorials.py runs the examples.
 """
 
 import ast
 import json
-import os
 import pkgutil
 import re
 import shlex
-import subprocess
-import sys
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,16 +20,12 @@ import pytest
 from raftpay import config
 from raftpay.health.conditions import CONDITIONS, RUNBOOK
 from raftpay.ledger.types import AUDIT_ACCOUNT
-from raftpay.local.cluster import LocalCluster
 from raftpay.relay import endpoints
 from raftpay_cli.command import DefaultCommandGroup
 from raftpay_cli.root import root
-from tests.conftest import own_cluster
 from tests.manual import PAGES, ROOT, anchor_of, anchors, blocks, make_targets, prose
 from tools.reference.cli import ENVIRONMENT
 from tools.reference.pages import GENERATED_FILES, generated
-
-cluster = own_cluster
 
 SOURCES: Final = [
     *(
@@ -43,12 +36,6 @@ SOURCES: Final = [
     ),
     *(path for path in (ROOT / "deploy").rglob("*") if path.is_file()),
     ROOT / "cluster.example.toml",
-]
-# What a newcomer types, in the order of the table of contents.
-FIRST_PAGES: Final = [
-    ROOT / "README.md",
-    ROOT / "docs/start.md",
-    *(ROOT / f"docs/develop/{name}.md" for name in ("http", "python", "ledger", "events", "recipes")),
 ]
 # The alerts of 0.12.0 link to these, besides the headings of health conditions.
 RELEASED_LINKS: Final = [
@@ -62,7 +49,6 @@ RELEASED_LINKS: Final = [
 ]
 # A message may name a section by its title.
 RUNBOOK_TITLE: Final = re.compile(r'"([^"]+)" in the runbook|runbook says under "([^"]+)"')
-PRINTED: Final = re.compile(r"^\s*print\(.*\)  # (.*)$", re.MULTILINE)
 # `raftpay` as a command: first on its line, or after a prompt, sudo, a variable, `--`, `&&` and the like.
 CALL: Final = re.compile(
     r"(?:^ *|[$;|&] |\$\(|-- |/bin/|sudo |-u \w+ |\bdo |=\S+ )raftpay ((?:[a-z]|--).*)", re.MULTILINE
@@ -278,58 +264,3 @@ def test_the_commands_of_a_page_mean_the_same_in_zsh(page: Path) -> None:
     assert not re.findall(r"\w[?[]\w", re.sub(r"#.*", "", unquoted)), "zsh stops at a pattern without a match: quote it"
     if re.search(r"(^|\s)#", unquoted):
         assert "`setopt interactive_comments`" in prose(page), "an interactive zsh takes a comment for arguments"
-
-
-def check_program(page: Path, folder: Path) -> None:
-    program = "\n".join(blocks(page, "python"))
-
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, cwd=folder)
-
-    assert (done.stdout.splitlines(), done.stderr) == (PRINTED.findall(program), ""), name_of(page)
-
-
-def check_shell_line(line: str, folder: Path, assignments: str) -> None:
-    """A comment says if a command exits with another code than 0, and in quotes what it prints."""
-    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
-    script = assignments + line.replace("curl ", "curl --fail-with-body --noproxy '*' ")
-
-    done = subprocess.run(script, shell=True, capture_output=True, text=True, cwd=folder, env=environment)
-
-    comment = line.partition("  # ")[2]
-    said = f"{line}\n{done.stdout}{done.stderr}"
-    assert [done.returncode] == ([int(code) for code in re.findall(r"exits with (\d)", comment)] or [0]), said
-    assert all(text in done.stdout + done.stderr for text in re.findall(r'"([^"]+)"', comment)), said
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("page", [page for page in PAGES if blocks(page, "python")], ids=name_of)
-def test_the_examples_of_a_page_print_what_they_say(page: Path, cluster: LocalCluster, tmp_path: Path) -> None:
-    # Where `raftpay up` would have made it.
-    (tmp_path / "raftpay-data").symlink_to(cluster.directory)
-    (tmp_path / "examples").symlink_to(ROOT / "examples")
-
-    check_program(page, tmp_path)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("pages", [FIRST_PAGES, [ROOT / "docs/concepts/replication.md"]], ids=["first", "replication"])
-def test_the_commands_of_pages_work_one_after_another_in_one_folder(pages: list[Path], tmp_path: Path) -> None:
-    (tmp_path / "examples").symlink_to(ROOT / "examples")
-    address = ""
-    visited = set()
-    try:
-        for page in pages:
-            for block in blocks(page, "sh", "python"):
-                if block in blocks(page, "python")[:1]:
-                    check_program(page, tmp_path)
-                    visited.add(page)
-                for line in block.replace("\\\n", "").splitlines():
-                    if line.startswith("API="):
-                        address = f"{line}\n"
-                    elif line.startswith(("raftpay ", "curl ")):
-                        check_shell_line(line, tmp_path, address)
-                        visited.add(page)
-    finally:
-        subprocess.run([sys.executable, "-m", "raftpay_cli", "down"], cwd=tmp_path, capture_output=True)
-
-    assert visited == set(pages)

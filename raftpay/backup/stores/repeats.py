@@ -4,8 +4,7 @@
 2. The request fails only when no attempt is under way any more. So a repeat never fails a write that succeeds.
 3. Late and failed attempts share one budget, so a store in trouble gets at most _ATTEMPTS_MAX of them.
 
-The library's own retries are off. backup/worker.py repeats whole calls, and docs/internals/backups.md has the limits of
-both.
+The library's own retries are off. backup/worker.py repeats whole calls.
 """
 
 import queue

@@ -1,6 +1,6 @@
 /*
  * A model of how a successor takes a ledger over through the backup target. `make check-takeover-model` checks it exhaustively, and
- * docs/internals/backups.md maps each labelled step to its code.
+ * docs/internals/architecture.md maps each labelled step to its code.
  *
  * Raft is taken as given: there is one committed log, which only grows. Two nodes of the primary may both act as its
  * leader at any time, which covers leader changes and a deposed leader that has not noticed. The second node's file

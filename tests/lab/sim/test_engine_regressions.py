@@ -1,4 +1,4 @@
-"""What the simulator found in the engine, each as a short scenario. docs/internals/testing.md lists them."""
+"""What the simulator found in the engine, each as a short scenario."""
 
 import pytest
 
