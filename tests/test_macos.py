@@ -25,9 +25,10 @@ with Client(sys.argv[1:], deadline_s=60) as client:
 SEALED = """
 from raftpay.history.columns import TRANSFERS, TableColumns
 from raftpay.history.parquet.store import ParquetStore
+from raftpay.ledger.row import joined_texts
 import numpy
 numbers = {name: numpy.ones(1, kind) for name, kind in TRANSFERS.numbers.items()}
-store, row = ParquetStore(), TableColumns(TRANSFERS, 0, {name: ["x"] for name in TRANSFERS.texts}, numbers)
+store, row = ParquetStore(), TableColumns(TRANSFERS, 0, {name: joined_texts(["x"]) for name in TRANSFERS.texts}, numbers)
 assert store.about("a file", store.encode(row, {"key": "value"})) == {"key": "value"}
 store.rest()
 """

@@ -34,6 +34,7 @@ from raftpay.errors import CorruptionError, QueryError
 from raftpay.history.chain import Manifest
 from raftpay.history.columns import TABLES, SegmentColumns, TableColumns, TableSchema
 from raftpay.history.parquet.store import column_types, quoted, rows_of
+from raftpay.ledger.row import joined_texts
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
@@ -248,7 +249,7 @@ def load_recent(
 def part_of(columns: TableColumns, rows: range) -> TableColumns:
     """Return the rows with these numbers, which must not begin before the table's first row."""
     part = slice(rows.start - columns.first, rows.stop - columns.first)
-    texts = {name: cells[part] for name, cells in columns.texts.items()}
+    texts = {name: joined_texts([cells[part]]) for name, cells in columns.texts.items()}
     numbers = {name: cells[part] for name, cells in columns.numbers.items()}
     return TableColumns(columns.table, rows.start, texts, numbers)
 

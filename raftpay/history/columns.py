@@ -5,8 +5,6 @@ refused transfers). `segment_of` builds them from the ledger when a segment is s
 
 A segment's rows never change. If a hold ends or a transfer is refunded later, that is recorded in a new row. The digest
 covers the values and not the bytes of a file, so nodes that compress differently still agree on it.
-
-A text column is either a list of str or a `native.TextColumn`, a compiled type that keeps all strings in one buffer.
 """
 
 import hashlib
@@ -15,14 +13,12 @@ from array import array
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
-from itertools import accumulate
 from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
-from raftpay import native
-from raftpay.ledger.flags import EXPIRY, PENDING, POST, VOID
+from raftpay.history.column_loops import add_up_balances, sort_by_digit
 from raftpay.ledger.results import NO_REFUSAL
 from raftpay.ledger.row import (
     ACCOUNT,
@@ -37,60 +33,30 @@ from raftpay.ledger.row import (
     joined_texts,
 )
 from raftpay.ledger.sealed_history import SegmentRows
+from raftpay.native.cells import TextColumn
 
 # Text columns are processed in pieces of this many strings, so that no single call holds the GIL for a millisecond.
 PIECE_ROWS: Final = 4096
-# A text column is hashed in parts of this many strings. Only the accounts table of a segment from before command
-# version 6 can be longer than one part, and it may have millions of rows.
+# A text column is hashed in parts of this many strings. Only the accounts table of a segment with a command version
+# below 6 can be longer than one part, and it may have millions of rows.
 _HASHED_ROWS: Final = 1 << 18
+# A pass of the radix sort takes at most this many bits, so that it stays within the processor's cache.
+_DIGIT_BITS_MAX: Final = 15
 
 
 def pieces_of(texts: Sequence[str]) -> Iterator[Sequence[str]]:
     return (texts[start : start + PIECE_ROWS] for start in range(0, len(texts), PIECE_ROWS))
 
 
-def part_of(texts: Sequence[str], rows: slice) -> Sequence[str]:
-    """Return the strings in `rows`, in a column of the same type. A whole column is not copied."""
-    if rows.start == 0 and rows.stop >= len(texts):
-        return texts
-    if native.IS_COMPILED and isinstance(texts, native.TextColumn):
-        return texts.part(rows.start, min(rows.stop, len(texts)))
-    return texts[rows]
+def part_of(texts: TextColumn, rows: slice) -> TextColumn:
+    """Return the strings in `rows`. A whole column is not copied."""
+    first, last, _ = rows.indices(len(texts))
+    return texts if last - first == len(texts) else texts.part(first, max(first, last))
 
 
-def utf8_of(texts: Sequence[str]) -> bytes:
-    """Return all strings of a column, concatenated and encoded as UTF-8."""
-    if native.IS_COMPILED and isinstance(texts, native.TextColumn):
-        return texts.utf8()
-    return b"".join(["".join(piece).encode() for piece in pieces_of(texts)])
-
-
-def utf8_view_of(texts: Sequence[str]) -> memoryview:
-    """Return what `utf8_of` does, without a copy if possible. The column must not change while the result exists."""
-    return (
-        texts.utf8_view() if native.IS_COMPILED and isinstance(texts, native.TextColumn) else memoryview(utf8_of(texts))
-    )
-
-
-def ends_of(texts: Sequence[str]) -> NDArray[np.int64]:
-    """Return the byte offset at which each string ends in the result of `utf8_of`."""
-    if native.IS_COMPILED and isinstance(texts, native.TextColumn):
-        return np.asarray(texts.ends())
-    return np.fromiter(accumulate(len(text.encode()) for text in texts), np.int64, len(texts))
-
-
-def lengths_of(texts: Sequence[str]) -> NDArray[np.uint32]:
-    """Return the number of characters in each string."""
-    if native.IS_COMPILED and isinstance(texts, native.TextColumn):
-        return np.asarray(texts.lengths()).view("<u4")
-    return np.concatenate([np.empty(0, "<u4"), *(np.fromiter(map(len, piece), "<u4") for piece in pieces_of(texts))])
-
-
-def extremes_of(texts: Sequence[str], rows: slice) -> tuple[bytes, bytes]:
-    """Return the smallest and the largest string among `rows`, encoded as UTF-8."""
-    if native.IS_COMPILED and isinstance(texts, native.TextColumn):
-        return texts.extremes(rows.start, rows.stop)
-    return min(texts[rows]).encode(), max(texts[rows]).encode()
+def sizes_of(texts: TextColumn) -> NDArray[np.int64]:
+    """Return the size of each string as UTF-8."""
+    return np.diff(texts.ends(), prepend=0)
 
 
 # A numpy array of integers of any width. It is always little-endian, because it is hashed and written to files.
@@ -184,13 +150,13 @@ class SegmentDigest:
     def add_numbers(self, column: Numbers) -> None:
         self._hash.update(np.ascontiguousarray(column).data)
 
-    def add_texts(self, texts: Sequence[str]) -> None:
+    def add_texts(self, texts: TextColumn) -> None:
         """Hash a column of strings, including their lengths, so that two different lists never give the same bytes."""
         parts = [slice(start, start + _HASHED_ROWS) for start in range(0, len(texts), _HASHED_ROWS)]
         for rows in parts:
-            self._hash.update(lengths_of(part_of(texts, rows)).data)
+            self._hash.update(part_of(texts, rows).lengths())
         for rows in parts:
-            self._hash.update(utf8_view_of(part_of(texts, rows)))
+            self._hash.update(part_of(texts, rows).utf8_view())
 
     def digest(self) -> bytes:
         return self._hash.digest()
@@ -207,13 +173,13 @@ class TableColumns:
 
     table: TableSchema
     first: int
-    texts: dict[str, list[str]]
+    texts: dict[str, TextColumn]
     numbers: dict[str, Numbers]
 
     @classmethod
     def empty(cls, table: TableSchema, first: int) -> "TableColumns":
         numbers = {name: np.empty(0, dtype) for name, dtype in table.numbers.items()}
-        return cls(table, first, {name: [] for name in table.texts}, numbers)
+        return cls(table, first, {name: TextColumn() for name in table.texts}, numbers)
 
     def __len__(self) -> int:
         return len(self.texts["id"])
@@ -234,7 +200,7 @@ class TableColumns:
 def _hashed_form(name: str, column: Numbers) -> Numbers:
     """Return a column in the form in which it is hashed. The column `link` is hashed as 32 bits if its values fit.
 
-    Early releases stored that column in 32 bits, and a segment must have the same digest in every release.
+    A file may store that column in 32 bits, and the digest must not depend on that.
     """
     is_narrow = name == "link" and (not len(column) or column.max() < 2**31)
     return column.astype("<i4") if is_narrow else column
@@ -260,10 +226,17 @@ def moves_of(debits: Numbers, credits: Numbers) -> AccountMoves:
     count = len(debits)
     # Each sort key has the account in its upper 32 bits and the entry in its lower 32 bits.
     keys = np.arange(2 * count, dtype="<u8")
+    keys.view("<u4")[1::4] = debits
+    keys.view("<u4")[3::4] = credits
+    # The keys ascend by entry already, so a radix sort needs only the bits that accounts use.
+    bits = int(max(debits.max(initial=0), credits.max(initial=1))).bit_length()
+    passes = -(-bits // _DIGIT_BITS_MAX)
+    digit_bits = -(-bits // passes)
+    spare = np.empty_like(keys)
+    for digit in range(passes):
+        sort_by_digit(keys.data, spare.data, 32 + digit * digit_bits, np.zeros(1 << digit_bits, np.uint32).data)
+        keys, spare = spare, keys
     entries, accounts = keys.view("<u4").reshape(-1, 2).T
-    accounts[::2] = debits
-    accounts[1::2] = credits
-    keys.sort()
     # An account's entries start at the first key, if there is one, and wherever the account changes.
     starts = np.flatnonzero(np.append(count > 0, accounts[1:] != accounts[:-1]))
     return AccountMoves(accounts[starts], entries.copy(), np.append(starts, 2 * count))
@@ -275,39 +248,14 @@ def replay(numbers: dict[str, Numbers], moves: AccountMoves, balances: Ints) -> 
     `numbers` has the columns flags, amount and target_amount. `balances` has the balances of `moves.accounts` before
     the first row, and is updated in place to the balances after the last row.
     """
-    flags, amounts, target_amounts = (numbers[name] for name in ("flags", "amount", "target_amount"))
-    after = np.empty((len(BALANCES), len(flags)), "<i8")
-    if native.IS_COMPILED:
-        native.sealing.replay(moves.entries, moves.starts, flags, amounts, target_amounts, balances, after)
-        return dict(zip(BALANCES, after, strict=True))
-    pending, posted = _changes(flags, amounts, target_amounts)
-    # An entry is 2 * the row's position, plus 1 on the credit side.
-    rows = moves.entries >> 1
-    is_credit = (moves.entries & 1).astype(np.bool_)
-    firsts = moves.starts[:-1]
-    ends = moves.starts[1:]
-    # The four balances of an account, in order: what each row adds to it, and whether it is on the credit side.
-    balance_kinds = ((pending, False), (posted, False), (pending, True), (posted, True))
-    for kind, (change, is_of_credit) in enumerate(balance_kinds):
-        # Compute all accounts' running balances with one cumulative sum, from which each account subtracts the part
-        # before its first entry. The result is exact even if the sum wraps around.
-        deltas = np.where(is_credit == is_of_credit, change[rows], 0)
-        sums = np.cumsum(deltas)
-        running = sums + np.repeat(balances[kind] - sums[firsts] + deltas[firsts], ends - firsts)
-        after[kind, rows[~is_credit]] = running[~is_credit]
-        after[4 + kind, rows[is_credit]] = running[is_credit]
-        balances[kind] = running[ends - 1]
+    owners = np.empty(len(moves.entries), np.uint32)
+    owners[moves.entries] = np.repeat(np.arange(len(moves.accounts), dtype=np.uint32), np.diff(moves.starts))
+    running = balances.T.copy()
+    after = np.empty((len(BALANCES), len(numbers["flags"])), "<i8")
+    amounts = (numbers["amount"], numbers["target_amount"], running, after)
+    add_up_balances(owners.data, numbers["flags"].data, *(cells.reshape(-1).view(np.uint64).data for cells in amounts))
+    balances[:] = running.T
     return dict(zip(BALANCES, after, strict=True))
-
-
-def _changes(flags: Numbers, amounts: Ints, target_amounts: Ints) -> tuple[Ints, Ints]:
-    """Return what each row adds to the pending and posted balances, as `balance_change` does for one row."""
-    bits = flags.astype(np.int64)
-    is_pending = (bits & PENDING) != 0
-    is_ending = (bits & (POST | VOID | EXPIRY)) != 0
-    pending = np.where(is_pending, amounts, 0) - np.where(is_ending, target_amounts, 0)
-    posted = np.where((bits & (PENDING | VOID | EXPIRY)) != 0, 0, amounts)
-    return pending, posted
 
 
 @dataclass(frozen=True, slots=True)
@@ -331,7 +279,7 @@ class SegmentColumns:
         return self.tables[FAILED.name]
 
     @property
-    def ids(self) -> list[str]:
+    def ids(self) -> TextColumn:
         """All ids in the segment: first those of the transfers, then those of the refused transfers."""
         ids = self.transfers.texts["id"]
         return joined_texts((ids, self.failed.texts["id"])) if len(self.failed) else ids
@@ -397,9 +345,8 @@ def _columns(table: TableSchema, first: int, cells: dict[str, Any]) -> TableColu
     )
 
 
-def _compact(texts: list[str]) -> list[str]:
-    """Return the column as a `native.TextColumn` if there is compiled code."""
-    return joined_texts(pieces_of(texts)) if isinstance(texts, list) else texts
+def _compact(texts: Sequence[str]) -> TextColumn:
+    return texts if isinstance(texts, TextColumn) else joined_texts(pieces_of(texts))
 
 
 def balances_of(accounts: Numbers, columns: Sequence[Ints]) -> Ints:

@@ -8,7 +8,7 @@ more of them behind. They are therefore returned before and after such a segment
 import ctypes
 from typing import Final
 
-from raftpay.history.columns import SegmentColumns, utf8_view_of
+from raftpay.history.columns import SegmentColumns
 
 # A segment with more text than this is large. Encoding it takes three times its texts in memory.
 TEXTS_BYTES_MAX: Final = 16 << 20
@@ -17,7 +17,7 @@ _malloc_trim: Final = getattr(ctypes.CDLL(None), "malloc_trim", None)
 
 
 def is_large(segment: SegmentColumns) -> bool:
-    return sum(len(utf8_view_of(column)) for column in segment.transfers.texts.values()) > TEXTS_BYTES_MAX
+    return sum(column.count_bytes(0, len(column)) for column in segment.transfers.texts.values()) > TEXTS_BYTES_MAX
 
 
 def give_back_memory() -> None:

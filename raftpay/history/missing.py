@@ -21,7 +21,8 @@ from raftpay.errors import CorruptionError, DamagedFileError, HistoryMissingErro
 from raftpay.history.chain import FOLDER, number_in
 from raftpay.history.files import publish
 from raftpay.history.index.id_ranges import IdRange, RangeUnion, SortableId, is_any_within, sortable
-from raftpay.history.index.keys import Bounds, PackedKeys, places_within, widest
+from raftpay.history.index.key_loops import Bounds
+from raftpay.history.index.keys import PackedKeys, places_within, widest
 from raftpay.history.summaries import SegmentSummary, decode_summary, decode_summary_file
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.background import Steps

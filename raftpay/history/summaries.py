@@ -8,8 +8,8 @@ The file of a group's n-th segment covers as many segments as the lowest set bit
 eighth covers eight, and the last covers the whole group. So one file for each full group and at most eight more
 describe all history, and a snapshot names only those.
 
-A summary follows from the segment's rows alone. So its file has the same bytes on every node, and never changes. The
-segments that an earlier release sealed have none at first, and get theirs in the background.
+A summary follows from the segment's rows alone. So its file has the same bytes on every node, and never changes. A
+segment that is on disk without one gets it in the background.
 """
 
 from collections.abc import Callable, Iterable, Iterator

@@ -135,10 +135,6 @@ def columns_of(version: int) -> list[Column]:
     return [column for column in COLUMNS if column.since <= version]
 
 
-def new_texts() -> list[str]:
-    return TextColumn()
-
-
 def joined_texts(parts: Iterable[Sequence[str]]) -> TextColumn:
     whole = TextColumn()
     for part in parts:

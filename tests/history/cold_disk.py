@@ -24,7 +24,6 @@ class ColdDisk:
         self.reads = self.round_trips = 0
         self.on_wait = lambda: None
         monkeypatch.setattr(native.sealing, "gather", self._gather)
-        monkeypatch.setattr(native.sealing, "probe", lambda *_: None)
         monkeypatch.setattr(read_cache, "fetch", self._fetch)
         monkeypatch.setattr(pages, "advise_needed", lambda file, size, offset: self._is_cached(file, offset, size))
 

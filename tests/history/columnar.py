@@ -15,6 +15,7 @@ from raftpay.history.index.lookup_format import (
     LookupSection,
     _dictionary_encode,
     _fields_of,
+    _have_ids,
     _pack_failed,
     _pack_texts,
     _pack_uuids,
@@ -39,10 +40,10 @@ def encode_columnar(segment, manifest, files):
     transfers = segment.transfers
     numbers = {name: transfers.numbers[name] for name in transfers.table.numbers}
     fields, row_bytes = _fields_of(numbers)
-    rows = np.empty((len(transfers), row_bytes), np.uint8)
+    rows = np.zeros((len(transfers), row_bytes + 3), np.uint8)
     _put_numbers(rows, numbers, fields)
     texts, marks = text_sections(segment)
-    parts = {"rows": rows.tobytes(), **texts, **_pack_failed(segment), **account_sections(segment)}
+    parts = {"rows": rows[:, :row_bytes].tobytes(), **texts, **_pack_failed(segment), **account_sections(segment)}
     sections, start = {}, 0
     for name, data in parts.items():
         sections[name] = LookupSection(start, len(data))
@@ -61,7 +62,9 @@ def text_sections(segment):
     parts, marks = {}, {}
     for column in sealed_columns(segment.version):
         if column.name == "id" and uuids is not None:
-            parts["ids"] = uuids
+            ids = np.zeros(len(transfers), "V16")
+            ids[_have_ids(transfers.numbers)] = np.frombuffer(uuids, "V16")
+            parts["ids"] = ids.tobytes()
         elif column.name == "caller":
             names, callers = _dictionary_encode(transfers.texts["caller"])
             parts["caller_numbers"] = callers.tobytes() if len(names) > 1 else b""

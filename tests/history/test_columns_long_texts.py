@@ -7,8 +7,7 @@ import pytest
 
 from raftpay import native
 from raftpay.history.archive import Archive
-from raftpay.history.columns import lengths_of, utf8_of
-from raftpay.history.index.keys import PackedKeys, pairs
+from raftpay.history.index.keys import PackedKeys, pairs_of
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger, Transfer
 from raftpay.ledger.fields import encode_metadata
 from raftpay.ledger.row import joined_texts
@@ -22,15 +21,15 @@ def test_a_long_column_is_copied_and_measured_exactly():
 
     column = joined_texts([["first"], joined_texts([texts])])
 
-    assert utf8_of(column) == "".join(["first", *texts]).encode()
-    assert len(utf8_of(column)) > 1 << 20
-    assert lengths_of(column).tolist() == [5, *map(len, texts)]
-    if native.IS_COMPILED:
-        packed = PackedKeys.of(texts)
-        assert native.sealing.pairs(packed.data, packed.ends) == pairs(packed.data, packed.ends)
+    assert column.utf8() == "".join(["first", *texts]).encode()
+    assert len(column.utf8()) > 1 << 20
+    assert column.lengths().tolist() == [5, *map(len, texts)]
+    assert pairs_of(PackedKeys.of(texts))[1].tolist() == [
+        row for row, text in enumerate(texts) if text for _ in range(2)
+    ]
 
 
-@pytest.mark.skipif(not native.IS_COMPILED, reason="tracing the Python versions takes minutes")
+@pytest.mark.skipif(not native.IS_COMPILED, reason="tracing uncompiled loops takes minutes")
 @pytest.mark.parametrize("distinct", [pytest.param(1, marks=pytest.mark.medium), 2])
 def test_sealing_takes_about_three_times_the_size_of_the_metadata(tmp_path, distinct):
     rows = 2000

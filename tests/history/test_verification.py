@@ -29,6 +29,7 @@ from raftpay.ledger import (
     Transfer,
 )
 from raftpay.ledger.flags import ADJUST, KEEP_REST, PENDING, POST
+from raftpay.ledger.row import joined_texts
 from raftpay.ledger.sealed_history import SegmentRows
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.directory import DataDirectory
@@ -113,7 +114,7 @@ def set_number(column: str, row: int, value: int) -> Callable[[SegmentColumns], 
 
 
 def repeat_an_id(segment: SegmentColumns) -> None:
-    segment.failed.texts["id"] = [history(1)[0].cells.ids[0], *segment.failed.texts["id"][1:]]
+    segment.failed.texts["id"] = joined_texts([[history(1)[0].cells.ids[0]], segment.failed.texts["id"][1:]])
 
 
 @pytest.mark.parametrize(
@@ -233,7 +234,7 @@ def test_a_transaction_that_lost_a_leg_and_unreadable_metadata_are_said(column: 
     accounts = CreateAccounts([Account(name, "EUR", metadata={"k": name}) for name in "ab"])
     ledger.apply(Command(1, [accounts, CreateTransactions([Transaction("x", legs, metadata={"k": "v"})])]))
     right, wrong = (segment_of(ledger.open_segment().rows()) for _ in range(2))
-    wrong.transfers.texts[column] = [text, *list(right.transfers.texts[column])[1:]]
+    wrong.transfers.texts[column] = joined_texts([[text], right.transfers.texts[column][1:]])
 
     good, bad = (check_archive(SimDisk(), CLUSTER, STORE, unsealed=lambda _, s=s: [s])[0] for s in (right, wrong))
 

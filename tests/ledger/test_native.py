@@ -6,11 +6,9 @@ from itertools import compress, groupby, product
 from random import Random
 
 import msgspec
-import numpy as np
 import pytest
 
 from raftpay import native
-from raftpay.history.parquet.codec import packed_deltas
 from raftpay.ledger import (
     TIME_MAX,
     Account,
@@ -282,17 +280,6 @@ def test_the_table_of_ids_is_a_dict() -> None:
 
     assert dict(rows.items()) == expected
     assert [rows.get(id_) for id_ in ids] == [expected.get(id_) for id_ in ids]
-
-
-def test_numbers_of_any_size_are_packed_alike() -> None:
-    """The files that `compare` looks at have few sizes."""
-    dice = Random(1)
-    for count in (0, 1, 32, 127, 128, 129, 300):
-        for bits in range(1, 65):
-            cells = np.array([dice.getrandbits(bits) - (1 << 63) * (bits == 64) for _ in range(count + 1)], np.int64)
-
-            for column in (cells, cells.astype(np.int32)):
-                assert native.sealing.packed_deltas(column) == packed_deltas(column)
 
 
 def test_each_byte_of_an_id_is_checked_whatever_its_length() -> None:

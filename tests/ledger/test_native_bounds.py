@@ -2,16 +2,13 @@
 
 from array import array
 from collections.abc import Iterator
-from contextlib import suppress
 from datetime import date
 from pathlib import Path
 
 import msgspec
-import numpy as np
 import pytest
 
 from raftpay import native
-from raftpay.history.index import keys
 from raftpay.history.index.pages import CONTENT_BYTES, PageDamagedError, PagedContent, PagedFile
 from raftpay.ledger import Account, Command, Condition, CreateAccounts, CreateTransfers, Ledger, Transaction, Transfer
 from raftpay.ledger.command_codec import decode_command, read_command
@@ -19,6 +16,7 @@ from raftpay.ledger.flags import PENDING, POST, REVERSAL
 from raftpay.ledger.row import NO_LINK, LedgerRow
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.types import COMMAND_VERSION, CreateTransactions
+from raftpay.native.cells import TextColumn
 from raftpay.storage.disk import RealDisk
 from tests.ledger.table_contents import contents
 
@@ -27,8 +25,6 @@ pytestmark = pytest.mark.skipif(not native.IS_COMPILED, reason="needs the compil
 TIME = 10**18
 # As a msgpack header, these announce the longest texts, arrays, maps and numbers, or nothing at all.
 ODD_BYTES = b"\x00\x7f\x8f\x90\x9f\xa0\xbf\xc0\xcf\xd3\xd9\xdb\xdd\xdf\xff"
-# The key of the hash function. Any key will do here.
-HASH_KEY = (1, 3, 0)
 LEG = Transfer("", "a", "b", 300, metadata={"é": 'a"'})
 REQUESTS = {
     "accounts": CreateAccounts([Account("c", "EUR", reference="ü", metadata={"k": "v"})]),
@@ -136,14 +132,10 @@ def test_a_row_from_disk_with_an_unknown_account_is_not_reversed(debit: int, cre
         ledger.apply(command)
 
 
-@pytest.mark.parametrize("is_compiled", [True, False])
 @pytest.mark.parametrize(
     ("size", "offset"), [(-1, 8), (8, -1), (1, 3 * CONTENT_BYTES), (2**32, 0), (CONTENT_BYTES, 2**63 - 2), (8, 2**64)]
 )
-def test_a_piece_outside_its_file_is_damage(
-    size: int, offset: int, is_compiled: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(native, "IS_COMPILED", is_compiled)
+def test_a_piece_outside_its_file_is_damage(size: int, offset: int, tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"".join(PagedContent(b"x" * 2 * CONTENT_BYTES)))
     file = RealDisk(tmp_path).open("file")
     pages = PagedFile(file)
@@ -166,73 +158,5 @@ def test_impossible_offsets_and_sizes_are_not_gathered(offsets: list[int], size:
 def test_texts_that_end_outside_their_data_are_refused(ends: list[int]) -> None:
     """Texts are packed as their bytes and the offsets at which they end. Valid offsets ascend from 0 to 4."""
     data, offsets = b"abcd", array("q", ends)
-    for read in (
-        lambda: native.sealing.fingerprints(data, starts=None, ends=offsets, key=HASH_KEY),
-        lambda: native.sealing.pairs(data, ends=offsets),
-        lambda: native.sealing.bounds_of(data, ends=offsets),
-        lambda: native.sealing.within(data, ends=offsets, places=None, bounds={}),
-        lambda: native.TextColumn().extend_utf8(data, offsets),
-    ):
-        with pytest.raises(ValueError, match="outside of the data"):
-            read()
-
-
-@pytest.mark.parametrize("start", [-1, 5])
-def test_a_text_that_starts_outside_its_data_is_refused(start: int) -> None:
     with pytest.raises(ValueError, match="outside of the data"):
-        native.sealing.fingerprints(b"abcd", starts=array("q", [start]), ends=array("q", [4]), key=HASH_KEY)
-
-
-@pytest.mark.parametrize(
-    "odd",
-    [
-        pytest.param({2: (b"", b"zzz")}, id="bounds of another length than their family's"),
-        pytest.param({-1: (b"", b"")}, id="a negative family"),
-        pytest.param({200: (b"a" * 200, b"z" * 200)}, id="bounds that are longer than any id"),
-        pytest.param({2**64 - 1: (b"", b"")}, id="a family that does not fit into 63 bits"),
-    ],
-)
-def test_odd_bounds_and_overlong_ids_give_what_python_gives(odd: keys.Bounds) -> None:
-    """Bounds come from a file. They give the smallest and the largest id of each family of ids."""
-    ids = keys.PackedKeys.of(["b", "bb", "b" * 200])
-    bounds = {1: (b"a", b"c"), **odd}
-    places_in_python = keys.within(ids.data, ids.ends, None, bounds)
-    bounds_in_python = keys.bounds_of(ids.data, ids.ends)
-
-    assert keys.places_within(ids, None, bounds) == places_in_python
-    assert keys.id_bounds(ids) == bounds_in_python
-
-
-def test_damaged_deltas_fill_only_their_cells_and_end_within_their_page() -> None:
-    # A block holds 128 deltas, so these fill one block and begin a second.
-    numbers = np.arange(140, dtype=np.int64) ** 2
-    guard_cells, untouched = 40, -7
-    for page in damaged(bytes(native.sealing.packed_deltas(numbers))):
-        cells = np.full(len(numbers) + guard_cells, untouched, np.int64)
-        with suppress(ValueError):
-            assert native.sealing.unpack_deltas(page, 0, cells[: len(numbers)]) <= len(page)
-        assert (cells[len(numbers) :] == untouched).all()
-
-
-@pytest.mark.parametrize(
-    ("entries", "starts"),
-    [
-        pytest.param([0, 2], [0, 1, 2], id="an entry of a second row"),
-        pytest.param([0, 1], [0, 3, 2], id="a start beyond the entries"),
-        pytest.param([0, 1], [-1, 1, 2], id="a negative start"),
-    ],
-)
-def test_moves_outside_their_segment_are_not_replayed(entries: list[int], starts: list[int]) -> None:
-    """The segment has one row between two accounts. Its valid entries are [0, 1], and its valid starts [0, 1, 2]."""
-    rows, accounts, balances_of_an_account = 1, 2, 4
-
-    with pytest.raises(AssertionError):
-        native.sealing.replay(
-            entries=np.array(entries, np.uint32),
-            starts=np.array(starts, np.int64),
-            flags=np.zeros(rows, np.uint16),
-            amounts=np.ones(rows, np.int64),
-            target_amounts=np.ones(rows, np.int64),
-            balances=np.zeros((balances_of_an_account, accounts), np.int64),
-            after=np.zeros((2 * balances_of_an_account, rows), np.int64),
-        )
+        TextColumn().extend_utf8(data, offsets)

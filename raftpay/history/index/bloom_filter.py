@@ -1,3 +1,4 @@
+# cython: wraparound=False
 """The Bloom filter in each index file, which rules out nearly all keys that are not in that file.
 
 A key sets eight bits in one block of 64 bytes. The last 32-bit word of a block is a checksum of its content and
@@ -6,8 +7,6 @@ position, so a block can be read and verified alone. A checksum is never 0, so 0
 A key is given by its *fingerprint*, a 64-bit hash whose highest bit is 0 for a transfer's id and 1 for any other key
 (keys.py). The blocks are ordered by fingerprint. So those for ids come first, and only those are cached. runs.py calls
 `fill` when it writes an index file, and `sift` when it searches one.
-
-native/indexes/keys_and_filters.pxi has a compiled version of `sift`, which is used if it was built.
 """
 
 from array import array
@@ -15,11 +14,9 @@ from collections.abc import Callable
 from mmap import mmap
 from typing import Final, NamedTuple
 
-import numpy as np
-from numpy.typing import NDArray
-
-from raftpay.history.index.keys import MASK, Fingerprints
 from raftpay.history.index.pages import CONTENT_BYTES, PAGE_BYTES
+from raftpay.native import loops
+from raftpay.native.loops import MASK, Cells
 
 BLOCK_BYTES: Final = 64
 BLOCKS_PER_PAGE: Final = CONTENT_BYTES // BLOCK_BYTES
@@ -35,9 +32,17 @@ WORDS: Final = 15
 _BITS_PER_KEY: Final = 8
 # The multiplier that spreads a key's bits, and that the checksums of blocks and of lookup records use.
 ODD: Final = 0x9E3779B97F4A7C15
-_FACTORS: Final = np.array([pow(ODD, power + 2, 2**64) for power in range(WORDS)], np.uint64)
-
-Blocks = NDArray[np.uint32]
+# A search asks the processor for the block of the key that is this far ahead.
+_PREFETCHED_KEYS: Final = 16
+# The factor for each word in a checksum. No block, and no record of a lookup file, has more words.
+_FACTORS: Final = array("Q", [pow(ODD, power + 2, 2**64) for power in range(256)])
+_NO_BLOCKS: Final = array("I")
+# These become C variables, which no other module can import.
+_BLOCK_BYTES: Final = BLOCK_BYTES
+_BLOCKS_PER_PAGE: Final = BLOCKS_PER_PAGE
+_BLOCK_WORDS: Final = WORDS + 1
+_WORDS: Final = WORDS
+_ODD: Final = ODD
 
 
 class FilterShape(NamedTuple):
@@ -49,16 +54,6 @@ class FilterShape(NamedTuple):
     # Seeds the checksums of the blocks, and differs from file to file.
     salt: int
 
-    def block_of(self, fingerprint: int) -> int:
-        # The highest bit chooses the blocks of ids or those of other keys. The next 32 bits, read as a fraction of
-        # 2**32, choose one of these blocks.
-        fraction = fingerprint >> 31 & 0xFFFFFFFF
-        return (
-            self.id_blocks + (fraction * self.other_blocks >> 32)
-            if fingerprint >> 63
-            else fraction * self.id_blocks >> 32
-        )
-
 
 def blocks_for(id_keys: int, other_keys: int) -> tuple[int, int]:
     """Return the numbers of blocks for this many ids, and for this many other keys."""
@@ -66,78 +61,110 @@ def blocks_for(id_keys: int, other_keys: int) -> tuple[int, int]:
     return id_keys // per_block + 1, other_keys // _OTHER_KEYS_PER_BLOCK + 1
 
 
-def _bits_of(fingerprint: int) -> int:
-    """Return a mask of the bits that a key sets in its block."""
-    bits = 0
-    for _ in range(_BITS_PER_KEY):
-        fingerprint = fingerprint * ODD & MASK
-        # Scale the product's upper 32 bits to a position among the block's 32 * WORDS bits.
-        bits |= 1 << ((fingerprint >> 32) * 32 * WORDS >> 32)
-    return bits
+def _block_of(fingerprint: int, id_blocks: int, other_blocks: int) -> int:
+    # The highest bit chooses the blocks of ids or those of other keys. The next 32 bits, read as a fraction of 2**32,
+    # choose one of these blocks.
+    fraction = (fingerprint << 1 & MASK) >> 32
+    return id_blocks + (fraction * other_blocks >> 32) if fingerprint >> 63 else fraction * id_blocks >> 32
 
 
-def fill(blocks: Blocks, first: int, hashes: Fingerprints, shape: FilterShape) -> None:
-    """Set the Bloom filter bits for `hashes` in `blocks`, a part of the filter that begins at block number `first`.
+def _bit_of(state: int) -> int:
+    """Scale the state's upper 32 bits to one of a block's bits. A key's states are its fingerprint * ODD**n."""
+    return (state >> 32) * _WORDS >> 27
 
-    This computes `block_of` and `_bits_of` for all keys at once.
+
+def fill(blocks: Cells, first: int, hashes: Cells, id_blocks: int, other_blocks: int) -> int:
+    """Set the bits of the sorted `hashes` in `blocks`, the words of the filter from block number `first` on.
+
+    Returns how many of the hashes fall into these blocks.
     """
-    id_blocks = np.uint64(shape.id_blocks)
-    other_blocks = np.uint64(shape.other_blocks)
-    fractions = hashes >> 31 & 0xFFFFFFFF
-    state = hashes.copy()
-    numbers = np.where(hashes >> 63, id_blocks + (fractions * other_blocks >> 32), fractions * id_blocks >> 32)
-    # `bits` has one item for each bit of `blocks`, and `starts` has the position there of each key's block.
-    starts = (numbers.view(np.int64) - first) * 8 * BLOCK_BYTES
-    bits = np.zeros(len(blocks) * 8 * BLOCK_BYTES, np.bool_)
-    for _ in range(_BITS_PER_KEY):
-        state *= np.uint64(ODD)
-        bits[starts + ((state >> 32) * (32 * WORDS) >> 32).view(np.int64)] = True
-    blocks |= np.packbits(bits, bitorder="little").view("<u4").reshape(blocks.shape)
+    thread = loops.release_gil()
+    try:
+        for place in range(len(hashes)):
+            state = hashes[place]
+            start = (_block_of(state, id_blocks, other_blocks) - first) * _BLOCK_WORDS
+            if start >= len(blocks):
+                return place
+            for _ in range(_BITS_PER_KEY):
+                state = state * _ODD & MASK
+                bit = _bit_of(state)
+                blocks[start + (bit >> 5)] |= 1 << (bit & 31)
+        return len(hashes)
+    finally:
+        loops.take_gil(thread)
 
 
-def checksums(blocks: Blocks, numbers: NDArray[np.uint64], salt: int) -> NDArray[np.uint32]:
-    """Return the checksum of each block, given the blocks' `numbers` within the filter."""
-    totals = blocks[:, :WORDS].astype(np.uint64) @ _FACTORS + (numbers + np.uint64(salt)) * np.uint64(ODD)
-    result: NDArray[np.uint32] = np.maximum(totals >> 32, 1).astype(np.uint32)
-    return result
+def _has(blocks: Cells, start: int, state: int) -> bool:
+    """Return whether the block at the word `start` has all bits of the fingerprint `state`."""
+    has_all = 1
+    # Stop only halfway, when nearly all keys are ruled out, so that the processor predicts the branch.
+    for _ in range(2):
+        for _ in range(_BITS_PER_KEY >> 1):
+            state = state * _ODD & MASK
+            has_all &= loops.bit_at(blocks, 32 * start + _bit_of(state))
+        if not has_all:
+            return False
+    return True
+
+
+def _checksum(words: Cells, start: int, count: int, seed: int) -> int:
+    """Return the upper half of the 64-bit sum of seed * ODD, the first word * ODD**2, the next * ODD**3, and so on."""
+    return (loops.weighted_sum(words, start, count, _FACTORS) + seed * _ODD & MASK) >> 32
+
+
+def put_checksums(records: Cells, record_words: int, salt: int) -> None:
+    """Set the last word of each block or lookup record to the checksum of the others, and of its number plus `salt`."""
+    assert record_words <= len(_FACTORS)
+    thread = loops.release_gil()
+    try:
+        for number in range(len(records) // record_words):
+            start = number * record_words
+            records[start + record_words - 1] = _checksum(records, start, record_words - 1, salt + number)
+    finally:
+        loops.take_gil(thread)
 
 
 def sift(
-    hashes: "array[int]",
-    places: "array[int]",
-    described: tuple[int, int, int, int],
+    hashes: Cells,
+    places: Cells,
+    shape: tuple[int, int, int, int],
     memory: mmap | None,
     read: Callable[["array[int]"], bytes],
 ) -> "array[int] | None":
     """Return those `places` (indexes into `hashes`) that pass the Bloom filter, in any order; None if it is corrupt.
 
-    `described` is a FilterShape as a plain tuple. `memory` caches as many of the filter's first blocks as fit. `read`
-    returns the blocks at given offsets of the file.
+    `shape` is a FilterShape. `memory` caches as many of the filter's first blocks as fit. `read` returns the blocks at
+    given offsets of the file.
     """
-    shape = FilterShape(*described)
-    cache = bytearray() if memory is None else memory
-    numbers = [shape.block_of(hashes[place]) for place in places]
-    blocks = {number: cache[number * BLOCK_BYTES : (number + 1) * BLOCK_BYTES] for number in numbers}
-    # A block whose checksum is 0 or absent is not cached, and must be read.
-    if unread := [number for number, block in blocks.items() if not any(block[4 * WORDS :])]:
-        locations = (divmod(number, BLOCKS_PER_PAGE) for number in unread)
-        data = read(
-            array("q", ((shape.first_page + page) * PAGE_BYTES + index * BLOCK_BYTES for page, index in locations))
-        )
-        words = np.frombuffer(data, "<u4").reshape(len(unread), WORDS + 1)
-        if (checksums(words, np.array(unread, np.uint64), shape.salt) != words[:, WORDS]).any():
-            return None
-        for index, number in enumerate(unread):
-            blocks[number] = data[index * BLOCK_BYTES : (index + 1) * BLOCK_BYTES]
-            if number * BLOCK_BYTES < len(cache):
-                cache[number * BLOCK_BYTES : (number + 1) * BLOCK_BYTES] = blocks[number]
-    # A key passes if its block has all of the key's bits set.
-    candidates = zip(places, numbers, strict=True)
-    return array(
-        "q",
-        (
-            index
-            for index, block_number in candidates
-            if not _bits_of(hashes[index]) & ~int.from_bytes(blocks[block_number], "little")
-        ),
-    )
+    id_blocks, other_blocks, first_page, salt = shape
+    cache = _NO_BLOCKS if memory is None else memoryview(memory).cast("I")
+    cached_blocks = len(cache) // _BLOCK_WORDS
+    passed = []
+    unread = []
+    offsets = []
+    for index in range(len(places)):
+        if index + _PREFETCHED_KEYS < len(places):
+            number = _block_of(hashes[places[index + _PREFETCHED_KEYS]], id_blocks, other_blocks)
+            loops.prefetch(cache, number * _BLOCK_WORDS)
+        place = places[index]
+        number = _block_of(hashes[place], id_blocks, other_blocks)
+        if number >= cached_blocks or not cache[number * _BLOCK_WORDS + _WORDS]:
+            unread.append(place)
+            offsets.append(
+                (first_page + number // _BLOCKS_PER_PAGE) * PAGE_BYTES + number % _BLOCKS_PER_PAGE * _BLOCK_BYTES
+            )
+        elif _has(cache, number * _BLOCK_WORDS, hashes[place]):
+            passed.append(place)
+    if unread:
+        blocks = memoryview(read(array("q", offsets))).cast("I")
+        for index, place in enumerate(unread):
+            number = _block_of(hashes[place], id_blocks, other_blocks)
+            start = index * _BLOCK_WORDS
+            if blocks[start + _WORDS] != max(1, _checksum(blocks, start, _WORDS, salt + number)):
+                return None
+            if number < cached_blocks:
+                for word in range(_BLOCK_WORDS):
+                    cache[number * _BLOCK_WORDS + word] = blocks[start + word]
+            if _has(blocks, start, hashes[place]):
+                passed.append(place)
+    return array("q", passed)

@@ -20,7 +20,8 @@ import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 from numpy.typing import NDArray
 
-from raftpay.history.index.keys import UUID_LENGTH, UUID_VERSION_PLACE, PackedKeys, family_of, id_bounds
+from raftpay.history.index.key_loops import UUID_LENGTH, UUID_VERSION_PLACE, family_of
+from raftpay.history.index.keys import PackedKeys, id_bounds
 
 # A family has ranges for at most this many prefixes. All its other ids share one more range.
 PREFIXES_MAX: Final = 16

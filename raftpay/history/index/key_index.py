@@ -29,7 +29,8 @@ import numpy as np
 from raftpay.errors import CorruptionError, DiskFullError
 from raftpay.history.chain import Manifest
 from raftpay.history.columns import SegmentColumns
-from raftpay.history.index.keys import Bounds, KeyHasher, KeyKind, PackedKeys, places_within, widest
+from raftpay.history.index.key_loops import Bounds
+from raftpay.history.index.keys import KeyHasher, KeyKind, PackedKeys, places_within, widest
 from raftpay.history.index.pages import PageDamagedError
 from raftpay.history.index.read_cache import ReadCache
 from raftpay.history.index.run_set import STEPS_PER_CALL, Content, RunSet

@@ -14,40 +14,34 @@ row itself. A fingerprint's highest bit is 0 only for ids, so the ids, which are
 The index also keeps the smallest and the largest id (the *bounds*), so that ids that increase over time are known to be
 new without a lookup. Separate bounds are kept for each *family* of ids: UUIDs of version 7, and other ids by length.
 
-native/indexes/keys_and_filters.pxi has compiled versions of some of these functions, which are used if they were built.
+key_loops.py has the loops over the keys.
 """
 
-import re
 from array import array
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from hashlib import sha256
-from itertools import accumulate, pairwise
 from typing import Final, Self
 
 import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
-from raftpay import native
 from raftpay.history.columns import Ints, SegmentColumns
+from raftpay.history.index import key_loops
+from raftpay.history.index.key_loops import Bounds
 from raftpay.ledger.flags import MOVES_NOTHING, NOTE, TARGETED
 from raftpay.ledger.row import joined_texts
 from raftpay.ledger.sealed_history import ANY_ACCOUNT, DAY_SPANS, RowQuery
+from raftpay.native.cells import TextColumn
 
-MASK: Final = 2**64 - 1
 # This bit is set in the fingerprint of every key that is not an id.
 NON_ID_BIT: Final = 1 << 63
-UUID_LENGTH: Final = 36
-# The position of the version digit in a UUID's text.
-UUID_VERSION_PLACE: Final = 14
-# Matches one "key":"value" of JSON metadata.
-_PAIR: Final = re.compile(rb'"(?:[^"\\]|\\.)*":"(?:[^"\\]|\\.)*"')
+# Quotes are counted in pieces of this size, so that no call holds the GIL for long.
+_COUNTED_BYTES: Final = 1 << 20
 
 Fingerprints = NDArray[np.uint64]
-# The smallest and the largest id, by family (see `family_of`).
-Bounds = dict[int, tuple[bytes, bytes]]
 
 
 class KeyKind(IntEnum):
@@ -68,12 +62,8 @@ class PackedKeys(Struct, frozen=True, gc=False):
 
     @classmethod
     def of(cls, texts: Sequence[str]) -> Self:
-        if native.IS_COMPILED:
-            column = texts if isinstance(texts, native.TextColumn) else joined_texts((texts,))
-            assert isinstance(column, native.TextColumn)
-            return cls(column.utf8(), column.ends())
-        encoded = [text.encode() for text in texts]
-        return cls(b"".join(encoded), array("q", accumulate(map(len, encoded))))
+        column = texts if isinstance(texts, TextColumn) else joined_texts((texts,))
+        return cls(column.utf8(), column.ends())
 
     @classmethod
     def of_rows(cls, rows: "Sequence[int] | Ints") -> Self:
@@ -92,7 +82,7 @@ class KeyHasher:
     def __init__(self, seed: int) -> None:
         self.seed = seed
         digests = [sha256(b"%d %d" % (seed, kind)).digest() for kind in KeyKind]
-        # For each KeyKind, the `key` argument of `fingerprints`: a seed, an odd factor, and the highest bit to set.
+        # For each KeyKind, the last arguments of `fingerprints`: a seed, an odd factor, and the highest bit to set.
         self.keys = [
             (int.from_bytes(digest[:8]), int.from_bytes(digest[8:16]) | 1, NON_ID_BIT if kind else 0)
             for kind, digest in enumerate(digests)
@@ -100,58 +90,23 @@ class KeyHasher:
 
     def of(self, kind: KeyKind, texts: PackedKeys) -> "array[int]":
         """Return the fingerprint of each key."""
-        hash_all = native.sealing.fingerprints if native.IS_COMPILED else fingerprints
-        return hash_all(texts.data, texts.starts, texts.ends, self.keys[kind])
+        return key_loops.fingerprints(texts.data, texts.starts, texts.ends, *self.keys[kind])
 
 
-def fingerprints(
-    data: bytes, starts: "array[int] | None", ends: "array[int]", key: tuple[int, int, int]
-) -> "array[int]":
-    """Hash each string in `data` by mixing in its 8-byte words, then its length, with a folded multiplication."""
-    seed, factor, high_bit = key
-    hashes = array("Q")
-    for start, end in zip((0, *ends) if starts is None else starts, ends, strict=False):
-        state = seed
-        text = data[start:end]
-        for word in (*array("Q", text + bytes(-len(text) % 8)), len(text)):
-            product = (state ^ word) * factor
-            state = product & MASK ^ product >> 64
-        hashes.append(state >> 1 | high_bit)
-    return hashes
-
-
-def pairs(data: bytes, ends: "array[int]") -> tuple["array[int]", "array[int]", "array[int]"]:
-    """Find the key-value pairs in a column of JSON metadata, and return their starts, ends and row indexes."""
-    starts = array("q")
-    stops = array("q")
-    rows = array("q")
-    for place, (start, end) in enumerate(pairwise((0, *ends))):
-        for match in _PAIR.finditer(data, start, end):
-            starts.append(match.start())
-            stops.append(match.end())
-            rows.append(place)
-    return starts, stops, rows
+def pairs_of(metadata: PackedKeys) -> tuple[PackedKeys, Ints]:
+    """Return the key-value pairs in a column of JSON metadata, and the row of each."""
+    data = metadata.data
+    quotes = sum(data.count(b'"', at, at + _COUNTED_BYTES) for at in range(0, len(data), _COUNTED_BYTES))
+    starts, ends, rows = (array("q", bytes(8 * (quotes // 4))) for _ in range(3))
+    count = key_loops.find_pairs(data, metadata.ends, starts, ends, rows)
+    return PackedKeys(data, ends[:count], starts[:count]), np.asarray(rows)[:count]
 
 
 # ---- Bounds: the smallest and the largest id in an index file
 
 
-def family_of(id_: bytes) -> int:
-    """Return the family of an id: 0 for a UUID of version 7, and otherwise its length."""
-    return 0 if len(id_) == UUID_LENGTH and id_[UUID_VERSION_PLACE] == ord("7") else len(id_)
-
-
-def bounds_of(data: bytes, ends: "array[int]") -> Bounds:
-    """Return the bounds of the packed ids, ignoring empty ones."""
-    ids = (data[start:end] for start, end in pairwise((0, *ends)) if start < end)
-    return widest({family_of(id_): (id_, id_)} for id_ in ids)
-
-
 def id_bounds(ids: PackedKeys) -> Bounds:
-    """Return the bounds of the ids. Python computes them if there is no compiled code, or if that returns None."""
-    # The compiled code returns None if a text is too long to be an id.
-    bounds = native.sealing.bounds_of(ids.data, ids.ends) if native.IS_COMPILED else None
-    return bounds_of(ids.data, ids.ends) if bounds is None else bounds
+    return key_loops.bounds_of(ids.data, ids.ends)
 
 
 def widest(all_bounds: Iterable[Bounds]) -> Bounds:
@@ -164,22 +119,9 @@ def widest(all_bounds: Iterable[Bounds]) -> Bounds:
     return dict(sorted(merged.items()))
 
 
-def within(data: bytes, ends: "array[int]", places: "array[int] | None", bounds: Bounds) -> "array[int]":
-    """Return the indexes of the packed ids that lie within `bounds`. Only `places` are tested, or all if it is None."""
-    inside = array("q")
-    for place in range(len(ends)) if places is None else places:
-        id_ = data[ends[place - 1] if place else 0 : ends[place]]
-        family_bounds = bounds.get(family_of(id_))
-        if family_bounds is not None and family_bounds[0] <= id_ <= family_bounds[1]:
-            inside.append(place)
-    return inside
-
-
 def places_within(ids: PackedKeys, places: "array[int] | None", bounds: Bounds) -> "array[int]":
     """Return the indexes of the `ids` within `bounds`. Only `places` are tested, or all if it is None."""
-    # The compiled code returns None if `bounds`, which come from a file, are not what `bounds_of` makes of ids.
-    inside = native.sealing.within(ids.data, ids.ends, places, bounds) if native.IS_COMPILED else None
-    return within(ids.data, ids.ends, places, bounds) if inside is None else inside
+    return key_loops.within(ids.data, ids.ends, places, bounds)
 
 
 # ---- Extracting the keys of a segment
@@ -221,9 +163,8 @@ def _other_keys(hasher: KeyHasher, segment: SegmentColumns) -> Iterable[tuple[Fi
         places = np.flatnonzero(references.are_nonempty & is_transfer)
         yield _as_numpy(hasher.of(KeyKind.REFERENCE, references))[places], places
     if (metadata := PackedKeys.of(texts.get("metadata", ()))).data:
-        starts, ends, pair_rows = (native.sealing.pairs if native.IS_COMPILED else pairs)(metadata.data, metadata.ends)
-        hashes = _as_numpy(hasher.of(KeyKind.PAIR, PackedKeys(metadata.data, ends, starts)))
-        places = np.asarray(pair_rows)
+        pairs, places = pairs_of(metadata)
+        hashes = _as_numpy(hasher.of(KeyKind.PAIR, pairs))
         yield hashes[is_transfer[places]], places[is_transfer[places]]
     if len(places := np.flatnonzero(numbers["flags"] & TARGETED)):
         yield _as_numpy(hasher.of(KeyKind.TARGET, PackedKeys.of_rows(numbers["link"][places]))), places

@@ -10,8 +10,6 @@ verified without the rest of its page.
   for texts. The texts of a row that needs more are in the section `long_texts`, and cost a second read.
 - The *directory* lists each row under both its accounts, sorted by account and then by row. Its records are blocks of
   such entries. The section `heads` has the first account of each block, and readers keep it in memory.
-
-native/queries/records.pxi has a compiled version of `copy_texts`, and verifies the checksums too.
 """
 
 from collections.abc import Sequence
@@ -19,9 +17,9 @@ from typing import Final
 
 import numpy as np
 
-from raftpay import native
-from raftpay.history.columns import PIECE_ROWS, AccountMoves, Ints, Numbers
-from raftpay.history.index.bloom_filter import ODD
+from raftpay.history.column_loops import copy_texts
+from raftpay.history.columns import AccountMoves, Ints, Numbers
+from raftpay.history.index.bloom_filter import put_checksums
 
 LONG_TEXTS: Final = "long_texts"
 BLOCK_BYTES: Final = 512
@@ -60,38 +58,23 @@ def new_records(count: int, size: int) -> Numbers:
     return np.zeros((count, size + -size % 4 + _CHECKSUM_BYTES), np.uint8)
 
 
-def put_texts(rows: Numbers, offset: int, room: int, columns: Sequence[tuple[bytes, Ints]], totals: Ints) -> memoryview:
+def put_texts(
+    rows: Numbers, offset: int, room: int, columns: Sequence[tuple[memoryview, Ints]], totals: Ints
+) -> memoryview:
     """Write each row's texts into it at `offset` if they fit into `room` bytes, and return those of the other rows.
 
     A column is its concatenated texts and the size of each. `totals` has the sum of each row's sizes.
     """
-    is_long = totals > room
-    long_sizes = totals * is_long
-    long_texts = np.empty(int(long_sizes.sum()), np.uint8)
     # For each row, where its next text goes. A value n >= 0 is an offset in `rows`. A negative value ~n stands for the
     # offset n in `long_texts`.
-    targets = np.where(is_long, ~(np.cumsum(long_sizes) - long_sizes), np.arange(len(rows)) * rows.shape[1] + offset)
+    targets = np.arange(offset, offset + rows.size, rows.shape[1])
+    long_rows = np.flatnonzero(totals > room)
+    long_sizes = totals[long_rows]
+    targets[long_rows] = ~(np.cumsum(long_sizes) - long_sizes)
+    long_texts = np.empty(int(long_sizes.sum()), np.uint8)
     for data, sizes in columns:
-        copy = native.paging.copy_texts if native.IS_COMPILED else copy_texts
-        copy(data, sizes, targets, rows.reshape(-1), long_texts)
+        copy_texts(data, sizes.data, targets.data, rows.reshape(-1).data, long_texts.data)
     return memoryview(long_texts.data)
-
-
-def copy_texts(data: bytes, sizes: Ints, targets: Ints, rows: Numbers, long_texts: Numbers) -> None:
-    """Copy each of the concatenated texts in `data` to its target, and move the target past it.
-
-    A target n >= 0 is an offset in `rows`, and a negative target ~n is the offset n in `long_texts`.
-    """
-    start = 0
-    short = rows.data
-    long = long_texts.data
-    for size, target in zip(sizes.tolist(), targets.tolist(), strict=True):
-        if target >= 0:
-            short[target : target + size] = data[start : start + size]
-        else:
-            long[~target : ~target + size] = data[start : start + size]
-        start += size
-    targets += np.where(targets >= 0, sizes, -sizes)
 
 
 def pack_directory(moves: AccountMoves, place_bits: int) -> tuple[Numbers, bytes, int]:
@@ -115,16 +98,5 @@ def pack_directory(moves: AccountMoves, place_bits: int) -> tuple[Numbers, bytes
 
 def with_checksums(records: Numbers, salt: int) -> memoryview:
     """Fill in the checksum of each record in the matrix, and return the bytes of all records."""
-    _put_checksums(records.view("<u4"), salt)
+    put_checksums(records.reshape(-1).view(np.uint32).data, records.shape[1] // 4, salt)
     return memoryview(records.reshape(-1).data)
-
-
-def _put_checksums(records: Numbers, salt: int) -> None:
-    """Set the last word of each record to a weighted sum of its other words and of its number plus `salt`."""
-    # ODD is an odd 64-bit constant, so its powers are odd too. The sum wraps around at 64 bits, and its upper half is
-    # the checksum.
-    factors = np.array([pow(ODD, power + 2, 2**64) for power in range(records.shape[1] - 1)], np.uint64)
-    for first in range(0, len(records), PIECE_ROWS):
-        piece = records[first : first + PIECE_ROWS]
-        seeds = (np.arange(first, first + len(piece), dtype=np.uint64) + np.uint64(salt)) * np.uint64(ODD)
-        piece[:, -1] = (piece[:, :-1].astype(np.uint64) @ factors + seeds) >> 32

@@ -58,9 +58,13 @@ class PagedContent:
 
 def _paged(content: memoryview, first: int, first_crc: int) -> bytes:
     """Split `content` into checksummed pages that are numbered from `first`, padding the last one with zeros."""
-    starts = range(0, len(content), CONTENT_BYTES)
-    padded = (bytes(content[start : start + CONTENT_BYTES]).ljust(CONTENT_BYTES, b"\0") for start in starts)
-    return b"".join([page + _CRC.pack(_crc_of(page, number, first_crc)) for number, page in enumerate(padded, first)])
+    parts: list[bytes | memoryview] = []
+    for number, start in enumerate(range(0, len(content), CONTENT_BYTES), first):
+        page: bytes | memoryview = content[start : start + CONTENT_BYTES]
+        if len(page) < CONTENT_BYTES:
+            page = bytes(page).ljust(CONTENT_BYTES, b"\0")
+        parts += page, _CRC.pack(_crc_of(page, number, first_crc))
+    return b"".join(parts)
 
 
 def _crc_of(content: bytes | memoryview, number: int, first_crc: int) -> int:
@@ -157,13 +161,6 @@ class PagedFile:
         """Read several (size, offset) ranges with one batch of disk reads, bypassing the cache."""
         if self.first_crc is None:
             self.pages(0)  # Reading page 0 sets `first_crc`, without which no other page can be verified.
-        if self.descriptor is not None:
-            # `may_wait` is False while a read is only attempted, and must not wait for the disk (read_cache.py).
-            # `first_crc` is known by now, and `or 0` is only for the type checker.
-            pieces = native.sealing.pieces(self.descriptor, self.first_crc or 0, spans, self._read_cache.may_wait)
-            if pieces is not None:
-                return pieces
-        # Without compiled code, or if that gave no result, read the pages here. This also reports any damage.
         # `numbers` collects the pages to read, and `slices` where each span lies within their joined content.
         numbers: list[int] = []
         slices: list[slice] = []
@@ -209,18 +206,13 @@ class PagedFile:
             data = self._read_cache.pread(self._file, count * PAGE_BYTES, first * PAGE_BYTES)
         except CorruptionError as error:
             raise PageDamagedError(self._file.name, first) from error
-        # Page 0 is verified in Python below, because it sets `first_crc`. So is any page that compiled code rejects.
-        if native.IS_COMPILED and first and len(data) == count * PAGE_BYTES:
-            content = native.sealing.content_of(data, first, self.first_crc or 0)
-            if content is not None:
-                return content
         view = memoryview(data)
         parts = []
         for place in range(count):
             parts.append(self._content(view, place, first + place))
             if first + place == 0:
                 self.first_crc = _CRC.unpack_from(view, CONTENT_BYTES)[0]
-        return parts[0].tobytes() if count == 1 else b"".join(parts)
+        return b"".join(parts)
 
     def damage(self) -> PageDamagedError:
         """Return the error to raise when pages have correct checksums but contradict each other."""

@@ -36,7 +36,8 @@ from raftpay.history.chain import DERIVED_FOLDER, Manifest
 from raftpay.history.columns import SegmentColumns
 from raftpay.history.index import bloom_filter
 from raftpay.history.index.bloom_filter import BLOCK_BYTES, BLOCKS_PER_PAGE, WORDS, FilterShape
-from raftpay.history.index.keys import NON_ID_BIT, Bounds, Fingerprints, IndexEntries, KeyHasher, entries_of, widest
+from raftpay.history.index.key_loops import Bounds
+from raftpay.history.index.keys import NON_ID_BIT, Fingerprints, IndexEntries, KeyHasher, entries_of, widest
 from raftpay.history.index.pages import (
     CONTENT_BYTES,
     PAGE_BYTES,
@@ -203,8 +204,7 @@ class IndexRun:
             if self._is_load_due:
                 self._load_more()
                 self._is_load_due = False
-        sift = native.sealing.sift if native.IS_COMPILED else bloom_filter.sift
-        passed = sift(hashes, places, self._shape, self.memory, self._blocks)
+        passed = bloom_filter.sift(hashes, places, self._shape, self.memory, self._blocks)
         self.has_bad_filter |= passed is None
         return places if passed is None else passed
 
@@ -240,21 +240,11 @@ class IndexRun:
         A result of that length tells the caller that there are too many. With `is_sifted`, the Bloom filter is tested
         first.
         """
-        pages = self._open().paged
-        base = self.head.base
-        # A file has a `descriptor` only if compiled code is available and can read it.
-        if pages.descriptor is not None:
-            shape = self._shape if is_sifted else None
-            may_wait = self._read_cache.may_wait
-            offsets = native.sealing.probe(
-                pages.descriptor, pages.first_crc or 0, shape, self.layout.levels, hashes, count_max, may_wait
-            )
-            if offsets is not None:
-                return [base + offset for offset in offsets]
-        # Without compiled code, or if that gave no result, search in Python.
         places = array("q", range(len(hashes)))
-        among = range(base, self.head.end)
         passed = sorted(self.sift(hashes, places)) if is_sifted else places
+        if not passed:
+            return []
+        among = range(self.head.base, self.head.end)
         matches = self._read_cache.each(
             lambda place: [*islice(self.ordinals(hashes[place], among), count_max + 1)], passed
         )
@@ -514,7 +504,7 @@ class _FilterWriter:
         self._first = 0
         self._blocks = self._new_window()
 
-    def _new_window(self) -> bloom_filter.Blocks:
+    def _new_window(self) -> NDArray[np.uint32]:
         """Return empty blocks for the next STEP_PAGES pages of the filter, or for fewer at its end."""
         remaining_blocks = self._shape.id_blocks + self._shape.other_blocks - self._first
         return np.zeros(
@@ -523,10 +513,9 @@ class _FilterWriter:
 
     def add(self, hashes: Fingerprints) -> None:
         while len(hashes):
-            end = self._first + len(self._blocks)
             # The first `count` hashes fall into the window. Any others need a later one.
-            count = bisect_left(hashes, end, key=lambda fingerprint: self._shape.block_of(int(fingerprint)))
-            bloom_filter.fill(self._blocks, self._first, hashes[:count], self._shape)
+            words = self._blocks.reshape(-1).data
+            count = bloom_filter.fill(words, self._first, hashes.data, self._shape.id_blocks, self._shape.other_blocks)
             hashes = hashes[count:]
             if len(hashes):
                 self._flush()
@@ -539,9 +528,8 @@ class _FilterWriter:
         """Write the window's blocks with their checksums, and move the window on."""
         blocks = self._blocks
         end = self._first + len(self._blocks)
-        blocks[:, WORDS] = bloom_filter.checksums(
-            blocks, np.arange(self._first, end, dtype=np.uint64), self._shape.salt
-        )
+        bloom_filter.put_checksums(blocks.reshape(-1).data, WORDS + 1, self._shape.salt + self._first)
+        blocks[:, WORDS] = np.maximum(blocks[:, WORDS], 1)
         pages = np.zeros((len(blocks) // BLOCKS_PER_PAGE, CONTENT_BYTES), np.uint8)
         pages[:, : BLOCKS_PER_PAGE * BLOCK_BYTES] = blocks.view(np.uint8).reshape(len(pages), -1)
         self._write(self._shape.first_page + self._first // BLOCKS_PER_PAGE, pages)

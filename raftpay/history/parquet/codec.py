@@ -5,7 +5,7 @@ compressed. Each row group has the minimum and maximum of every column, so queri
 any other Parquet reader can read the files.
 
 The decoder exists because it is several times as fast as DuckDB, and decoding limits how fast a node catches up. It
-needs the compiled module and reads only this encoder's files. It verifies no checksum: the caller checks the digest.
+reads only this encoder's files. It verifies no checksum: the caller checks the digest.
 
 A file is MAGIC, the pages, the footer, the footer's length and MAGIC again. The rows are divided into *row groups*, and
 here each column of a row group is a single *page*. The footer is a Thrift struct (thrift.py) that locates the pages.
@@ -14,7 +14,7 @@ The format is at https://parquet.apache.org/docs/file-format/. Field numbers are
 """
 
 from array import array
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
@@ -22,16 +22,15 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from raftpay import native, zstd
+from raftpay import zstd
+from raftpay.history.column_loops import BLOCK, BLOCK_BYTES_MAX, MINIBLOCKS, pack_deltas, unpack_deltas
 from raftpay.history.columns import (
     Ints,
     Numbers,
     TableColumns,
     TableSchema,
-    ends_of,
-    extremes_of,
     part_of,
-    utf8_view_of,
+    sizes_of,
 )
 from raftpay.history.parquet.thrift import (
     FALSE,
@@ -47,7 +46,7 @@ from raftpay.history.parquet.thrift import (
     varint,
     zigzag,
 )
-from raftpay.ledger.row import new_texts
+from raftpay.native.cells import TextColumn
 
 # This size gives a segment about four row groups, which a query can read separately.
 ROW_GROUP_ROWS: Final = 32_768
@@ -56,11 +55,6 @@ MAGIC: Final = b"PAR1"
 AUTHOR: Final = b"raftpay version 0.2.0"
 # Higher compression levels take several times as long and save no space on this data.
 _ZSTD_LEVEL: Final = 1
-# DELTA_BINARY_PACKED stores deltas in blocks that share a minimum, divided into miniblocks that share a bit width.
-_BLOCK: Final = 128
-_MINIBLOCK: Final = 32
-# The powers of two. The number of those that are at most x is the bit length of x.
-_POWERS: Final = np.uint64(1) << np.arange(64, dtype=np.uint64)
 
 # These are enum values from parquet.thrift.
 _INT32, _INT64, _BYTE_ARRAY = map(int32, (1, 2, 6))
@@ -132,17 +126,17 @@ class _TextColumn:
     codec = _ZSTD
     type, meaning = _TEXT
 
-    def __init__(self, texts: Sequence[str]) -> None:
+    def __init__(self, texts: TextColumn) -> None:
         self._texts = texts
 
     def page(self, rows: slice) -> _Page:
-        least, greatest = extremes_of(self._texts, rows)
+        least, greatest = self._texts.extremes(rows.start, rows.stop)
         if least == greatest:
             return _page_of_one_text(least, rows.stop - rows.start)
         part = part_of(self._texts, rows)
-        lengths = np.diff(ends_of(part), prepend=0).astype("<i4")
+        lengths = sizes_of(part).astype("<i4")
         # numpy releases the GIL while it copies. Otherwise the event loop would wait for it after each system call.
-        cells = np.concatenate([np.frombuffer(data, np.uint8) for data in (_packed(lengths), utf8_view_of(part))])
+        cells = np.concatenate([np.frombuffer(data, np.uint8) for data in (_packed(lengths), part.utf8_view())])
         return _page_of_texts(cells, len(lengths), (least, greatest))
 
 
@@ -251,37 +245,15 @@ def _chunk(name: str, column: _NumberColumn | _TextColumn, page: _Page, offset: 
 def _packed(cells: Numbers) -> bytes:
     """Encode numbers of 32 or 64 bits in Parquet's encoding DELTA_BINARY_PACKED."""
     signed = np.ascontiguousarray(cells).view(f"<i{cells.itemsize}")
-    head = varint(_BLOCK) + varint(_BLOCK // _MINIBLOCK) + varint(len(cells)) + zigzag(int(signed[0]))
-    return head + (native.sealing.packed_deltas if native.IS_COMPILED else packed_deltas)(signed)
-
-
-def packed_deltas(signed: Numbers) -> bytes:
-    """Encode the body of DELTA_BINARY_PACKED: blocks that each have a minimum delta, bit widths and packed deltas."""
+    head = varint(BLOCK) + varint(MINIBLOCKS) + varint(len(cells)) + zigzag(int(signed[0]))
     # A difference may overflow. That is harmless, because the reader's sums wrap around in the same way.
-    deltas = np.diff(signed).astype(np.int64, copy=False)
-    if not len(deltas):
-        return b""
-    least: Ints = np.minimum.reduceat(deltas, np.arange(0, len(deltas), _BLOCK))
-    numbers = np.zeros(len(least) * _BLOCK, np.uint64)
-    numbers[: len(deltas)] = (deltas - np.repeat(least, _BLOCK)[: len(deltas)]).view(np.uint64)
-    miniblocks = numbers.reshape(-1, _MINIBLOCK)
-    used_bits: NDArray[np.uint64] = np.bitwise_or.reduce(miniblocks, axis=1)
-    widths = np.searchsorted(_POWERS, used_bits, side="right").astype(np.uint8)
-    # Pack all miniblocks of one bit width together. A miniblock of width 0 takes no bytes.
-    bodies = [b""] * len(widths)
-    for width in np.unique(widths[widths > 0]).tolist():
-        places = np.flatnonzero(widths == width)
-        cells = miniblocks[places].astype("<u8", copy=False).view(np.uint8).reshape(len(places), _MINIBLOCK, 8)
-        bits = np.unpackbits(cells, axis=2, count=width, bitorder="little")
-        packed = np.packbits(bits.reshape(len(places), -1), axis=1, bitorder="little")
-        for place, body in zip(places.tolist(), packed, strict=True):
-            bodies[place] = body.tobytes()
-    miniblocks_per_block = _BLOCK // _MINIBLOCK
-    parts: list[bytes] = []
-    for block, least_delta in enumerate(least.tolist()):
-        its_miniblocks = slice(block * miniblocks_per_block, (block + 1) * miniblocks_per_block)
-        parts += (zigzag(least_delta), widths[its_miniblocks].tobytes(), *bodies[its_miniblocks])
-    return b"".join(parts)
+    deltas = (signed[1:] - signed[:-1]).astype(np.int64, copy=False)
+    blocks = np.zeros((len(deltas) // BLOCK + 1) * BLOCK_BYTES_MAX, np.uint8).data
+    page = head + blocks[: pack_deltas(deltas.data, blocks)]
+    _unpack(page, unpacked := np.empty(len(cells), np.int64))
+    if (unpacked.astype(signed.dtype, copy=False) != signed).any():
+        raise AssertionError("packed numbers differ from those given: this machine's memory or processor fails")
+    return page
 
 
 # The decoder may raise any of these exceptions when it is given corrupt bytes.
@@ -304,7 +276,7 @@ _CHUNKS, _TOTAL_BYTE_SIZE, _NUM_ROWS = 1, 2, 3
 def own_footer(data: bytes) -> Fields | None:
     """Return the file's parsed footer, or None if this module cannot decode the file and DuckDB has to."""
     end = len(data) - len(MAGIC) - _LENGTH_BYTES
-    if not (native.IS_COMPILED and data.startswith(MAGIC) and data.endswith(MAGIC)):
+    if not (data.startswith(MAGIC) and data.endswith(MAGIC)):
         return None
     try:
         footer = ThriftReader(data, end - int.from_bytes(data[end : end + _LENGTH_BYTES], "little")).struct()
@@ -328,7 +300,7 @@ def columns_of(data: bytes, footer: Fields, table: TableSchema, rows: range) -> 
     # Field 4 of a SchemaElement is its name. The first element is the root, and not a column.
     if [column[4].decode() for column in footer[_SCHEMA][1:]] != ["row", *table.texts, *table.numbers]:
         raise ValueError("it has other columns")
-    texts = {name: new_texts() for name in table.texts}
+    texts = {name: TextColumn() for name in table.texts}
     numbers = {name: np.empty(len(rows), dtype) for name, dtype in {"row": "<i8", **table.numbers}.items()}
     done = 0
     for group in footer[_ROW_GROUPS]:
@@ -356,14 +328,13 @@ def columns_of(data: bytes, footer: Fields, table: TableSchema, rows: range) -> 
 def _unpack(page: bytes, cells: Ints) -> int:
     """Decode the delta-packed numbers at the start of `page` into `cells`, and return the offset at which they end."""
     reader = ThriftReader(page, 0)
-    if (reader.varint(), reader.varint(), reader.varint()) != (_BLOCK, _BLOCK // _MINIBLOCK, len(cells)):
+    if (reader.varint(), reader.varint(), reader.varint()) != (BLOCK, MINIBLOCKS, len(cells)):
         raise ValueError("a page has other blocks than expected")
     cells[0] = reader.zigzag()
-    return native.sealing.unpack_deltas(page, reader.at, cells)
+    return unpack_deltas(page, reader.at, cells.view(np.uint64).data)
 
 
-def _add_texts(texts: list[str], page: bytes, count: int) -> None:
+def _add_texts(texts: TextColumn, page: bytes, count: int) -> None:
     """Append to `texts` the `count` strings of a decompressed page, which has their lengths and then their bytes."""
     start = _unpack(page, lengths := np.empty(count, np.int64))
-    assert isinstance(texts, native.TextColumn)
     texts.extend_utf8(page[start:], array("q", np.cumsum(lengths).tobytes()))

@@ -1,7 +1,7 @@
 """Converts between a segment's columns and its Parquet files, behind the `TableStore` interface.
 
-codec.py writes the files and normally reads them. DuckDB is the fallback reader, for files that early releases wrote
-with DuckDB and for installations without the compiled module.
+codec.py writes the files and normally reads them. An archive may also have files that DuckDB wrote, which
+DuckDB reads.
 
 DuckDB is imported on first use, because that costs about 50 MB and a third of a second. It needs a path, so it gets the
 bytes as an in-memory file (memfd), or on macOS as a temporary file. It is never called on the event loop.
@@ -27,7 +27,7 @@ from raftpay.history.columns import PIECE_ROWS, Numbers, TableColumns, TableSche
 from raftpay.history.memory import give_back_memory
 from raftpay.history.parquet import codec
 from raftpay.history.parquet.codec import ROW_GROUP_ROWS, parquet_file
-from raftpay.ledger.row import new_texts
+from raftpay.native.cells import TextColumn
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
@@ -109,9 +109,8 @@ class ParquetStore:
                 return codec.columns_of(data, footer, table, range(rows.first, end))
             except codec.DECODE_ERRORS as error:
                 raise CorruptionError(f"{name}: not readable as part of a segment: {error!r}", files=[name]) from error
-        # `own_footer` gives None if codec.py did not write the file, if the footer is damaged, or if there is no
-        # compiled module. DuckDB reads the file then.
-        texts: dict[str, list[str]] = {text: new_texts() for text in table.texts}
+        # codec.py did not write the file, or its footer is damaged.
+        texts = {text: TextColumn() for text in table.texts}
         with self._reading(name, data) as (connection, path):
 
             def fetch_columns(names: Iterable[str], cell_type: type, span: range) -> dict[str, Numbers]:

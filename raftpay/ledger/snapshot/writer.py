@@ -26,7 +26,6 @@ from typing import Final, cast
 
 from msgspec import Raw, Struct, msgpack, structs
 
-from raftpay import native
 from raftpay.ledger.row import FIRST_VERSION, LedgerRow, RowBlock, columns_of
 from raftpay.ledger.snapshot.account_files import AccountFileWriter, AccountLayout
 from raftpay.ledger.snapshot.digest import HasherState
@@ -321,9 +320,8 @@ def _values_in_parts(view: AccountsView, begin: int) -> Iterator[tuple[int, int,
 
 def _packed_rows(columns: tuple["array[int] | list[str]", ...], places: "array[int]") -> bytes:
     """Encode the rows at these offsets. The bytes equal the concatenated msgpack of the corresponding LedgerRows."""
-    if native.IS_COMPILED:
-        return native.sealing.packed_rows(columns, places)
-    return b"".join(map(msgpack.encode, zip(*(map(cells.__getitem__, places) for cells in columns), strict=True)))
+    values = [[cells[place] for place in places] for cells in columns]
+    return b"".join(map(msgpack.encode, zip(*values, strict=True)))
 
 
 def _retained_holds_part(pieces: list[bytes], count: int) -> RetainedHoldsPart:

@@ -65,7 +65,7 @@ cdef enum: OFFSETS_START = 2728
 # history/index/account_index.py
 cdef enum: SEGMENT_BITS = 32
 
-# history/index/keys.py
+# history/index/key_loops.py
 cdef enum: UUID_LENGTH = 36
 cdef enum: UUID_VERSION_PLACE = 14
 

@@ -11,6 +11,7 @@ from crc32c import crc32c
 from raftpay.errors import CorruptionError
 from raftpay.history.columns import TableColumns
 from raftpay.history.parquet.store import ExpectedRows
+from raftpay.ledger.row import joined_texts
 
 
 class _File(msgspec.Struct, frozen=True, array_like=True):
@@ -50,7 +51,8 @@ class PlainStore:
         numbers = {
             column_name: np.frombuffer(file.numbers[column_name], dtype) for column_name, dtype in table.numbers.items()
         }
-        columns = TableColumns(table, file.first, file.texts, numbers)
+        texts = {column_name: joined_texts([column]) for column_name, column in file.texts.items()}
+        columns = TableColumns(table, file.first, texts, numbers)
         if (columns.first, len(columns)) != (rows.first, rows.count):
             raise CorruptionError(
                 f"{name}: has {len(columns)} rows from {columns.first} on, expected {rows}", files=[name]

@@ -11,31 +11,27 @@ from uuid import UUID
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from raftpay import native
 from raftpay.client import new_id
 from raftpay.errors import DiskFullError
 from raftpay.history.archive import Archive
-from raftpay.history.index import bloom_filter, keys, runs
+from raftpay.history.index import runs
 from raftpay.history.index.keys import IndexEntries, KeyHasher, KeyKind, PackedKeys
 from raftpay.history.index.pages import PageDamagedError
 from raftpay.history.index.read_cache import ReadCache
 from raftpay.history.index.runs import IndexRun, RunHeader, merged_entries, merged_header, publish_run
 from raftpay.history.queries import SealedFiles
-from raftpay.ledger.fields import encode_metadata
 from raftpay.ledger.slices import DiskJob, run_slices
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.disk import RealDisk, RealFile
 from raftpay_lab.sim.world.disk import PowerLossError, SimDisk, SimFile
 from tests.history.histories import PLAIN, HistoryMaker, run
-from tests.history.side_by_side import STEADY, EagerArchive, SideBySide, check_ids, check_rows
+from tests.history.side_by_side import EagerArchive, SideBySide, check_ids, check_rows
 
 pytestmark = pytest.mark.medium
 
-TEXTS = st.text('ab7":,\\\n\0ß🪙', max_size=16)
-compiled = pytest.mark.skipif(not native.IS_COMPILED, reason="compares the compiled code with Python")
+compiled = pytest.mark.skipif(not native.IS_COMPILED, reason="only compiled code reads from the page cache")
 
 
 def written(disk, number, hashes, base=0):
@@ -169,42 +165,6 @@ def test_pieces_are_gathered_however_close_they_lie(tmp_path, size):
         assert (
             native.sealing.gather(file.fileno(), array("q", [len(data) - size, len(data)]), size, may_wait=True) is None
         )
-
-
-@compiled
-@settings(STEADY, max_examples=60)
-@given(st.lists(TEXTS | st.uuids().map(str)), st.lists(st.dictionaries(TEXTS, TEXTS, max_size=3)))
-def test_compiled_code_makes_the_same_keys(texts, maps):
-    ids, cells, key = PackedKeys.of(texts), PackedKeys.of([*map(encode_metadata, maps)]), (5, 2**63 + 12345, 0)
-    starts, ends, owners = keys.pairs(cells.data, cells.ends)
-    half = PackedKeys.of(texts[::2])
-    bounds = keys.bounds_of(half.data, half.ends)
-
-    assert [cells.data[start:end].decode() for start, end in zip(starts, ends, strict=True)] == [
-        encode_metadata({name: pairs[name]})[1:-1] for pairs in maps for name in sorted(pairs)
-    ]
-    assert native.sealing.pairs(cells.data, cells.ends) == (starts, ends, owners)
-    assert native.sealing.bounds_of(half.data, half.ends) == bounds
-    assert native.sealing.within(ids.data, ids.ends, None, bounds) == keys.within(ids.data, ids.ends, None, bounds)
-    for arguments in ((ids.data, None, ids.ends, key), (cells.data, starts, ends, key)):
-        assert native.sealing.fingerprints(*arguments) == keys.fingerprints(*arguments)
-
-
-@compiled
-def test_compiled_code_and_python_read_a_filter_alike(monkeypatch):
-    dice, files, passed = Random(1), [], []
-    hashes = array("Q", (dice.getrandbits(64) for _ in range(12_000)))
-    for is_compiled in (True, False):
-        monkeypatch.setattr(native, "IS_COMPILED", is_compiled)
-        disk = SimDisk()
-        one = reader(disk, "index/0", written(disk, 0, hashes[:6000]))
-        one.memory = bytearray(20 * bloom_filter.BLOCK_BYTES)
-        files.append(read_whole(disk, "index/0"))
-        passed += [sorted(one.sift(hashes, array("q", range(len(hashes))))) for _ in range(2)]
-        assert not one.has_bad_filter
-
-    assert files[0] == files[1]
-    assert passed == [passed[0]] * 4
 
 
 @pytest.fixture
@@ -436,21 +396,16 @@ def test_only_jobs_wait_for_the_disk(tmp_path: Path, monkeypatch):
     archive.close()
 
 
-@compiled
-@pytest.mark.parametrize("damage", ["flipped", "no filter", "no leaf"])
-def test_compiled_code_takes_no_damaged_filter_or_short_file_for_a_missing_key(tmp_path, damage):
+@pytest.mark.parametrize("damage", ["flipped", "cut short"])
+@pytest.mark.parametrize("is_sifted", [False, True])
+def test_a_damaged_file_is_not_taken_for_a_missing_key(tmp_path, damage, is_sifted):
     disk, hashes = RealDisk(tmp_path), array("Q", [17])
     disk.make_folder("index")
     head, path = written(disk, 0, hashes), tmp_path / "index/0"
     with closing(reader(disk, "index/0", head)) as whole:
-        assert whole.few(hashes, 2, is_sifted=True) == [head.base]
-        pages, levels, shape = whole._open().paged, whole.layout.levels, whole._shape
-        data = path.read_bytes()
-        flipped = bytes(byte ^ 1 for byte in data)
-        path.write_bytes(flipped if damage == "flipped" else data[:4096])
-        asked = None if damage == "no leaf" else shape
+        assert whole.few(hashes, 2, is_sifted=is_sifted) == [head.base]
+    data = path.read_bytes()
+    path.write_bytes(bytes(byte ^ 1 for byte in data) if damage == "flipped" else data[:4096])
 
-        for may_wait in (False, True):
-            assert (
-                native.sealing.probe(pages.descriptor, pages.first_crc or 0, asked, levels, hashes, 2, may_wait) is None
-            )
+    with closing(reader(disk, "index/0", head)) as damaged, pytest.raises(PageDamagedError):
+        damaged.few(hashes, 2, is_sifted=is_sifted)

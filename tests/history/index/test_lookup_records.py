@@ -1,4 +1,4 @@
-"""Row-major lookup files: Python and compiled code write the same bytes, and they read like columnar ones."""
+"""Row-major lookup files: they read like columnar ones, and pack what they can."""
 
 import lzma
 import re
@@ -8,11 +8,11 @@ from random import Random
 import numpy as np
 import pytest
 
-from raftpay import native
 from raftpay.history.chain import manifest_of
+from raftpay.history.column_loops import try_unhex_uuids
 from raftpay.history.columns import TRANSFERS, genesis, segment_of
 from raftpay.history.index import lookup_records
-from raftpay.history.index.lookup_format import encode_lookup, unhex_uuids
+from raftpay.history.index.lookup_format import encode_lookup
 from raftpay.history.index.lookup_reader import open_lookup
 from raftpay.history.index.read_cache import ReadCache
 from raftpay.storage.overlay import file_in_memory
@@ -55,15 +55,6 @@ def test_both_layouts_give_the_same_rows_and_the_same_directory(kind):
         assert not entries or new.entry_places(new.entries(account)[::-1]) == old.entry_places(entries[::-1])
 
 
-@pytest.mark.skipif(not native.IS_COMPILED, reason="compares compiled code with Python")
-@pytest.mark.parametrize("kind", [2, 3])
-def test_python_writes_the_bytes_that_compiled_code_writes(kind, monkeypatch):
-    compiled = lookup_bytes(kind)
-    monkeypatch.setattr(native.paging, "copy_texts", lookup_records.copy_texts)
-
-    assert lookup_bytes(kind) == compiled
-
-
 @pytest.mark.parametrize(
     ("sizes", "room"),
     [([], 0), ([16] * 9, 16), ([16, 40, 60], 60), ([16] * 9 + [200], 16), ([256] * 9, 256), ([257] * 9, 0)],
@@ -73,10 +64,9 @@ def test_rows_get_room_for_their_texts_unless_that_wastes_much_space(sizes, room
 
 
 def test_only_uuids_in_lower_case_are_packed():
-    uuid, is_named = b"01234567-89ab-cdef-0f1e-2d3c4b5a6978", np.array([0, 1], np.uint8)
-    changed = [uuid[:at] + bytes([code]) + uuid[at + 1 :] for at in range(len(uuid)) for code in range(256)]
+    uuid, packed = b"01234567-89ab-cdef-0f1e-2d3c4b5a6978", memoryview(bytearray(32))
 
-    for text in (uuid[:-1], uuid + b"0", uuid * 2, *changed):
-        is_uuid = re.fullmatch(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", text)
-        expected = bytes(16) + bytes.fromhex(text.decode().replace("-", "")) if is_uuid else None
-        assert unhex_uuids(text, is_named) == expected, text
+    for text in (uuid + uuid[:at] + bytes([code]) + uuid[at + 1 :] for at in range(len(uuid)) for code in range(256)):
+        is_uuid = re.fullmatch(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", text[len(uuid) :])
+        assert try_unhex_uuids(text, packed) == bool(is_uuid), text
+        assert not is_uuid or packed.hex() == text.decode().replace("-", "")

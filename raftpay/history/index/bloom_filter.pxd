@@ -1,0 +1,31 @@
+cimport cython
+from libc.stdint cimport uint32_t
+
+from raftpay.native cimport c_loops as loops
+from raftpay.native.c_loops cimport Index, Word
+
+ctypedef const uint32_t[::1] ReadBlocks
+
+cdef Word MASK, _ODD
+cdef const Word[::1] _FACTORS
+cdef Index _WORDS, _BLOCK_BYTES, _BLOCKS_PER_PAGE, PAGE_BYTES, _BITS_PER_KEY, _BLOCK_WORDS, _PREFETCHED_KEYS
+
+@cython.locals(fraction=Word)
+cdef inline Index _block_of(Word fingerprint, Word id_blocks, Word other_blocks) noexcept nogil
+
+cdef inline Index _bit_of(Word state) noexcept nogil
+
+@cython.locals(start=Index, state=Word, bit=Index)
+cpdef Index fill(uint32_t[::1] blocks, Index first, const Word[::1] hashes, Word id_blocks, Word other_blocks) except -1 nogil
+
+@cython.locals(has_all=Word)
+cdef inline bint _has(const uint32_t[::1] blocks, Index start, Word state) noexcept
+
+cdef inline Word _checksum(const uint32_t[::1] words, Index start, Index count, Word seed) noexcept nogil
+
+@cython.locals(start=Index)
+cpdef void put_checksums(uint32_t[::1] records, Index record_words, Word salt) except * nogil
+
+@cython.locals(id_blocks=Word, other_blocks=Word, first_page=Index, salt=Word, cache=uint32_t[::1])
+@cython.locals(blocks=ReadBlocks, cached_blocks=Index, place=Index, number=Index, start=Index, index=Index)
+cpdef sift(const Word[::1] hashes, const Index[::1] places, shape, memory, read)

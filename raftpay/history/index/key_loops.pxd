@@ -1,0 +1,31 @@
+cimport cython
+from libc.stdint cimport uint8_t
+
+from raftpay.native cimport c_loops as loops
+from raftpay.native.c_loops cimport Index, Wide, Word
+
+cdef Word MASK
+cdef Index _UUID_LENGTH, _UUID_VERSION_PLACE
+cdef uint8_t _SEVEN, _QUOTE, _BACKSLASH
+
+@cython.locals(hashes=Word[::1], start=Index, end=Index, at=Index, rest=Index, state=Word)
+cpdef fingerprints(
+    const uint8_t[::1] data, const Index[::1] starts, const Index[::1] ends, Word seed, Word factor, Word mark
+)
+
+@cython.locals(product=Wide)
+cdef inline Word _folded(Wide number, Word factor) noexcept
+
+@cython.locals(count=Index, start=Index, end=Index, quotes=Index, pair_start=Index, at=Index, escapes_start=Index)
+cpdef Index find_pairs(
+    const uint8_t[::1] data, const Index[::1] ends, Index[::1] pair_starts, Index[::1] pair_ends, Index[::1] pair_rows
+) except -1 nogil
+
+cdef inline Index _family_at(bytes data, Index start, Index end) except -1
+
+@cython.locals(least=Index[::1], greatest=Index[::1], size_max=Index, start=Index, end=Index, family=Index, size=Index)
+cpdef dict bounds_of(bytes data, const Index[::1] ends)
+
+@cython.locals(inside=Index[::1], least=bytes, greatest=bytes, is_listed=bint)
+@cython.locals(count=Index, kept=Index, known_family=Index, place=Index, start=Index, end=Index)
+cpdef within(bytes data, const Index[::1] ends, const Index[::1] places, dict bounds)
