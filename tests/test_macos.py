@@ -28,7 +28,7 @@ from raftpay.history.parquet.store import ParquetStore
 from raftpay.ledger.row import joined_texts
 import numpy
 numbers = {name: numpy.ones(1, kind) for name, kind in TRANSFERS.numbers.items()}
-store, row = ParquetStore(), TableColumns(TRANSFERS, 0, {name: joined_texts(["x"]) for name in TRANSFERS.texts}, numbers)
+store, row = ParquetStore(), TableColumns(TRANSFERS, 0, dict.fromkeys(TRANSFERS.texts, joined_texts(["x"])), numbers)
 assert store.about("a file", store.encode(row, {"key": "value"})) == {"key": "value"}
 store.rest()
 """

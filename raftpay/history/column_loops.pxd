@@ -16,21 +16,20 @@ cpdef void add_up_balances(
     const uint32_t[::1] owners,
     const uint16_t[::1] flags,
     const Word[::1] amounts,
-    const Word[::1] target_amounts,
     Word[::1] balances,
     Word[::1] after,
 ) except * nogil
 
-@cython.locals(at=Index, first=Index, end=Index, least=Index, greatest=Index, start=Index)
+@cython.locals(at=Index, first=Index, least=Index, greatest=Index)
 cpdef Index pack_deltas(const Index[::1] deltas, uint8_t[::1] packed) except -1 nogil
 
 @cython.locals(magnitude=Word, rest=Word)
 cdef inline Index _put_zigzag(uint8_t[::1] packed, Index at, Index number) except -1 nogil
 
 # `least` is unsigned here, so that no difference overflows.
-@cython.locals(used_bits=Word, word=Word, number=Word, count=Index)
+@cython.locals(used_bits=Word, word=Word, number=Word, count=Index, end=Index)
 cdef inline Index _put_miniblock(
-    uint8_t[::1] packed, Index at, const Index[::1] deltas, Index start, Index end, Word least
+    uint8_t[::1] packed, Index at, const Index[::1] deltas, Index start, Word least
 ) except -1 nogil
 
 @cython.locals(cell=Word, zigzag=Word, byte=Word, least=Word, width=Index, bit=Index, start=Index)

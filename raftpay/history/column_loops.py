@@ -34,13 +34,12 @@ def sort_by_digit(keys: Cells, result: Cells, shift: int, starts: Cells) -> None
         loops.take_gil(thread)
 
 
-def add_up_balances(
-    owners: Cells, flags: Cells, amounts: Cells, target_amounts: Cells, balances: Cells, after: Cells
-) -> None:
+def add_up_balances(owners: Cells, flags: Cells, amounts: Cells, balances: Cells, after: Cells) -> None:
     """Apply each row to `balances`, and write the eight columns of its two accounts' balances then to `after`.
 
     `balances` has four cells for each account. `owners` has each row's debited and credited account, numbered as in
-    `balances`. All amounts are unsigned, because the sums of corrupt rows may overflow.
+    `balances`. `amounts` has the column `amount` and then `target_amount`. All amounts are unsigned, because the sums
+    of corrupt rows may overflow.
     """
     thread = loops.release_gil()
     try:
@@ -49,7 +48,7 @@ def add_up_balances(
             bits = flags[row]
             pending = amounts[row] if bits & PENDING else 0
             if bits & (POST | VOID | EXPIRY):
-                pending -= target_amounts[row]
+                pending -= amounts[rows + row]
             posted = 0 if bits & (PENDING | VOID | EXPIRY) else amounts[row]
             for side in range(2):
                 first = 4 * owners[2 * row + side]
@@ -82,9 +81,8 @@ def pack_deltas(deltas: Cells, packed: memoryview) -> int:
         at = 0
         for block in range((len(deltas) + _BLOCK - 1) // _BLOCK):
             first = block * _BLOCK
-            end = min(first + _BLOCK, len(deltas))
             least = greatest = deltas[first]
-            for place in range(first, end):
+            for place in range(first, min(first + _BLOCK, len(deltas))):
                 least = min(least, deltas[place])
                 greatest = max(greatest, deltas[place])
             widths_at = _put_zigzag(packed, at, least)
@@ -92,8 +90,7 @@ def pack_deltas(deltas: Cells, packed: memoryview) -> int:
             if least == greatest:
                 continue
             for miniblock in range(_MINIBLOCKS):
-                start = first + miniblock * _MINIBLOCK
-                width = _put_miniblock(packed, at, deltas, start, min(start + _MINIBLOCK, end), least)
+                width = _put_miniblock(packed, at, deltas, first + miniblock * _MINIBLOCK, least)
                 packed[widths_at + miniblock] = width
                 at += _MINIBLOCK // 8 * width
         return at
@@ -113,8 +110,9 @@ def _put_zigzag(packed: memoryview, at: int, number: int) -> int:
     return at + 1
 
 
-def _put_miniblock(packed: memoryview, at: int, deltas: Cells, start: int, end: int, least: int) -> int:
-    """Write what the deltas [start, end) exceed `least` by to `packed`, and return the width in bits."""
+def _put_miniblock(packed: memoryview, at: int, deltas: Cells, start: int, least: int) -> int:
+    """Write what the deltas from `start` on exceed `least` by to `packed`, and return the width in bits."""
+    end = min(start + _MINIBLOCK, len(deltas))
     used_bits = 0
     for place in range(start, end):
         used_bits |= deltas[place] - least

@@ -252,8 +252,9 @@ def replay(numbers: dict[str, Numbers], moves: AccountMoves, balances: Ints) -> 
     owners[moves.entries] = np.repeat(np.arange(len(moves.accounts), dtype=np.uint32), np.diff(moves.starts))
     running = balances.T.copy()
     after = np.empty((len(BALANCES), len(numbers["flags"])), "<i8")
-    amounts = (numbers["amount"], numbers["target_amount"], running, after)
-    add_up_balances(owners.data, numbers["flags"].data, *(cells.reshape(-1).view(np.uint64).data for cells in amounts))
+    amounts = np.concatenate((numbers["amount"], numbers["target_amount"]))
+    unsigned = (cells.reshape(-1).view(np.uint64).data for cells in (amounts, running, after))
+    add_up_balances(owners.data, numbers["flags"].data, *unsigned)
     balances[:] = running.T
     return dict(zip(BALANCES, after, strict=True))
 

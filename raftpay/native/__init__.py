@@ -6,7 +6,7 @@ them, or none. Uncompiled, the same Python runs several times more slowly. RAFTP
 
     cells.pyx     has the containers of the ledger, with containers/, and the primitives that typed modules use
     applying.pyx  applies transfers from the log to the ledger's columns, with commands/, tables/ and rules/
-    sealing.pyx   writes those columns to files and indexes them, with indexes/
+    sealing.pyx   reads pieces of files from the kernel's page cache, with indexes/
     paging.pyx    reads rows from those files and from memory into replies, with queries/
 
 constants.toml lists the constants that they take from the Python code, and generated/ has their values. Check

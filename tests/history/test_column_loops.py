@@ -69,11 +69,11 @@ def test_moves_are_sorted_by_account_and_then_by_row(bits):
 
 
 def test_a_row_of_an_account_without_balances_is_refused():
-    owners, flags, amounts = np.array([0, 2], np.uint32), np.zeros(1, np.uint16), np.ones(1, np.uint64)
+    owners, flags, amounts = np.array([0, 2], np.uint32), np.zeros(1, np.uint16), np.ones(2, np.uint64)
     balances_of_two, after = np.zeros((2, 8), np.uint64)
 
     with pytest.raises(IndexError):
-        add_up_balances(owners.data, flags.data, amounts.data, amounts.data, balances_of_two.data, after.data)
+        add_up_balances(owners.data, flags.data, amounts.data, balances_of_two.data, after.data)
 
 
 @pytest.mark.skipif(not native.IS_COMPILED, reason="the interpreter switches threads by itself")

@@ -9,9 +9,8 @@ cdef Index _UUID_LENGTH, _UUID_VERSION_PLACE
 cdef uint8_t _SEVEN, _QUOTE, _BACKSLASH
 
 @cython.locals(hashes=Word[::1], start=Index, end=Index, at=Index, rest=Index, state=Word)
-cpdef fingerprints(
-    const uint8_t[::1] data, const Index[::1] starts, const Index[::1] ends, Word seed, Word factor, Word mark
-)
+@cython.locals(seed=Word, factor=Word, mark=Word)
+cpdef fingerprints(const uint8_t[::1] data, const Index[::1] starts, const Index[::1] ends, tuple key)
 
 @cython.locals(product=Wide)
 cdef inline Word _folded(Wide number, Word factor) noexcept

@@ -1,5 +1,5 @@
 # cython: wraparound=False
-"""The loops that hash keys, compare ids and find the pairs in metadata, for keys.py. key_loops.pxd has their types.
+"""The loops that hash keys, compare ids and find the pairs in metadata. key_loops.pxd has their types.
 
 Texts are passed as their concatenated UTF-8 and the offset at which each ends. The event loop hashes and compares ids
 too, so those loops keep the GIL: it would have to wait to get it back.
@@ -25,11 +25,13 @@ _BACKSLASH: Final = ord("\\")
 Bounds = dict[int, tuple[bytes, bytes]]
 
 
-def fingerprints(data: bytes, starts: "Cells | None", ends: Cells, seed: int, factor: int, mark: int) -> "array[int]":
-    """Hash each text by mixing in its 8-byte words and then its size. `mark` is the highest bit of each hash.
+def fingerprints(data: bytes, starts: "Cells | None", ends: Cells, key: tuple[int, int, int]) -> "array[int]":
+    """Hash each text by mixing in its 8-byte words and then its size.
 
-    Without `starts`, each text starts where the previous one ends.
+    `key` is a seed, an odd factor, and the highest bit of each hash. Without `starts`, each text starts where the
+    previous one ends.
     """
+    seed, factor, mark = key
     result = array("Q", bytes(8 * len(ends)))
     hashes = result
     end = 0

@@ -82,7 +82,7 @@ class KeyHasher:
     def __init__(self, seed: int) -> None:
         self.seed = seed
         digests = [sha256(b"%d %d" % (seed, kind)).digest() for kind in KeyKind]
-        # For each KeyKind, the last arguments of `fingerprints`: a seed, an odd factor, and the highest bit to set.
+        # For each KeyKind, the `key` argument of `fingerprints`: a seed, an odd factor, and the highest bit to set.
         self.keys = [
             (int.from_bytes(digest[:8]), int.from_bytes(digest[8:16]) | 1, NON_ID_BIT if kind else 0)
             for kind, digest in enumerate(digests)
@@ -90,7 +90,7 @@ class KeyHasher:
 
     def of(self, kind: KeyKind, texts: PackedKeys) -> "array[int]":
         """Return the fingerprint of each key."""
-        return key_loops.fingerprints(texts.data, texts.starts, texts.ends, *self.keys[kind])
+        return key_loops.fingerprints(texts.data, texts.starts, texts.ends, self.keys[kind])
 
 
 def pairs_of(metadata: PackedKeys) -> tuple[PackedKeys, Ints]:

@@ -29,7 +29,7 @@ def test_a_text_of_any_size_has_the_fingerprint_that_index_files_store():
         expected.append(state >> 1 | NON_ID_BIT)
 
     for starts in (None, array("q", [0, *packed.ends[:-1]])):
-        assert fingerprints(packed.data, starts, packed.ends, seed, factor, NON_ID_BIT).tolist() == expected
+        assert fingerprints(packed.data, starts, packed.ends, (seed, factor, NON_ID_BIT)).tolist() == expected
 
 
 @settings(STEADY, max_examples=60)
