@@ -78,6 +78,7 @@ def fill(blocks: Cells, first: int, hashes: Cells, id_blocks: int, other_blocks:
 
     Returns how many of the hashes fall into these blocks.
     """
+    one = 1  # A literal would be a signed int in C, which has no bit 31.
     thread = loops.release_gil()
     try:
         for place in range(len(hashes)):
@@ -88,7 +89,7 @@ def fill(blocks: Cells, first: int, hashes: Cells, id_blocks: int, other_blocks:
             for _ in range(_BITS_PER_KEY):
                 state = state * _ODD & MASK
                 bit = _bit_of(state)
-                blocks[start + (bit >> 5)] |= 1 << (bit & 31)
+                blocks[start + (bit >> 5)] |= one << (bit & 31)
         return len(hashes)
     finally:
         loops.take_gil(thread)
