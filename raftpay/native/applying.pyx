@@ -15,7 +15,6 @@ then continues here. tests/ledger/both_ways.py compares the two implementations.
     rules/openings.pxi            AccountBatch, which opens accounts, like ledger/rules/accounts.py
     tables/histories.pxi          RowLists, which has each account's rows in memory
     tables/rows.pxi               adds rows and rolls them back, like ledger/tables/ledger_tables.py
-    tables/sums.pxi               sums account balances, like ledger/tables/totals.py
     rules/receipts.pxi            encodes the receipt of a transaction
     rules/checks.pxi              the checks that need only a row and the balances
     rules/rights.pxi              Rights: what a caller may see and do, like ledger/rules/permissions.py
@@ -52,7 +51,6 @@ cdef extern from *:
     # Sums of balances can exceed 64 bits.
     ctypedef long long wide "__int128"
     ctypedef unsigned long long uint128 "unsigned __int128"
-    int count_bits "__builtin_popcountll" (uint64 bits) noexcept
     uint64 swapped "__builtin_bswap64" (uint64 number) noexcept
 
 cdef extern from "Python.h":
@@ -93,7 +91,6 @@ include "tables/accounts.pxi"
 include "rules/openings.pxi"
 include "tables/histories.pxi"
 include "tables/rows.pxi"
-include "tables/sums.pxi"
 include "rules/receipts.pxi"
 include "rules/checks.pxi"
 include "rules/rights.pxi"

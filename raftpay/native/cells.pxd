@@ -261,6 +261,12 @@ cdef class TextColumn:
             return likely
         return self.text(place)
 
+    cdef inline bint begins_with(self, Index place, str start) except -1:
+        cdef Slice wanted = slice_of(start)
+        if get64(self._ends, place) - self.start(place) < wanted.size or not is_ascii(start):
+            return False
+        return is_same(Slice(self.at(place), wanted.size), wanted)
+
     cdef inline void prefetch_end(self, Index place) noexcept:
         hint(self._ends.data.as_longlongs + place - 1)
         hint(self._ends.data.as_longlongs + place)

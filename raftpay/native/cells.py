@@ -102,6 +102,10 @@ class TextColumn(list[str]):
         """Return the text. That is faster if it equals `likely`, because no string is made."""
         return self[place]
 
+    def begins_with(self, place: int, start: str) -> bool:
+        """Return whether the text, which must be ASCII, begins with `start`."""
+        return self[place].startswith(start)
+
     def prefetch_end(self, place: int) -> None:
         """Give the first of the two hints for a text."""
 

@@ -36,6 +36,27 @@ def watch(monkeypatch, owner, name):
     return calls
 
 
+def count_visits(monkeypatch):
+    """Return a list that gets, for each call that changes a sum, how many accounts it looks at."""
+    visits = []
+
+    class CountedSums(totals.GroupSums):
+        def add(self, account, figures):
+            visits.append(1)
+            super().add(account, figures)
+
+        def add_present(self, first, end):
+            visits.append(end - first)
+            super().add_present(first, end)
+
+        def subtract(self, moves, first, end):
+            visits.append(sum(first <= account < end for account in (*moves[0], *moves[1])))
+            super().subtract(moves, first, end)
+
+    monkeypatch.setattr(report_queries, "GroupSums", CountedSums)
+    return visits
+
+
 def with_accounts(ids):
     pair = Pair()
     pair.send(*(Account(id_, "EUR") for id_ in ids))
@@ -132,19 +153,18 @@ def test_paging_through_balances_reads_each_account_a_few_times(monkeypatch, ids
     monkeypatch.setattr(id_order, "BLOCK_ACCOUNTS", 64)
     monkeypatch.setattr(report_queries, "_ROWS_PER_LOOKUP", 8)
     monkeypatch.setattr(report_queries, "_STEP", 64)
-    monkeypatch.setattr(report_queries, "new_sums", totals.GroupSums)
     pair = with_accounts(ids)
     query = BalancesQuery("c:", 2, at=pair.ledger.time, limit=10)
     expected = pair.expected(query)
     later = [Transfer(f"t{n}", ids[n], ids[n + 1], 1) for n in range(later_rows)]
     pair.ledger.apply(Command(query.at + 1, [CreateTransfers(later)] if later else []))
     first = pair.sheet(query, work_max=1 << 18)
-    visits = watch(monkeypatch, totals.GroupSums, "_line_of")
+    visits = count_visits(monkeypatch)
 
     rest = pair.lines(replace(query, cursor=first.cursor), work_max=1 << 18)
 
     assert first.items + rest == expected
-    assert len(visits) < 12 * len(ids)
+    assert 0 < sum(visits) < 12 * len(ids)
 
 
 @pytest.mark.parametrize("reads_per_name", [1, 16])

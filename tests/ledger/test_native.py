@@ -451,11 +451,6 @@ def test_a_column_of_texts_raises_where_it_has_no_answer(misuse, error: type[Exc
         misuse(native.TextColumn())
 
 
-@pytest.mark.parametrize("typecode", "Biq")
-def test_cells_of_any_width_are_gathered(typecode: str) -> None:
-    assert native.applying.gathered(array(typecode, [7, 8, 9]), array("i", [2, 0])) == array(typecode, [9, 7])
-
-
 def test_the_requests_of_an_unlimited_caller_are_not_screened() -> None:
     request = msgspec.Raw(msgspec.msgpack.encode(CreateTransfers([Transfer("t", "a", "b", 1)], "ann")))
 

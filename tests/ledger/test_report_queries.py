@@ -32,15 +32,11 @@ from tests.ledger.business_days import DAY, FIRST_DAY, NAMES, F, Pair, go_on
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("minutes", "lookup_work", "is_compiled"), [(0, 128, True), (-300, 1, True), (780, 8, False)])
-def test_sums_and_statements_are_those_of_the_model_whatever_is_paid_meanwhile(
-    minutes, lookup_work, is_compiled, monkeypatch
-):
+@pytest.mark.parametrize(("minutes", "lookup_work"), [(0, 128), (-300, 1), (780, 8)])
+def test_sums_and_statements_are_those_of_the_model_whatever_is_paid_meanwhile(minutes, lookup_work, monkeypatch):
     monkeypatch.setattr(report_queries, "_STEP", 4)
     monkeypatch.setattr(report_queries, "_LOOKUP_WORK", lookup_work)
     monkeypatch.setattr(report_queries, "_ROWS_PER_LOOKUP", lookup_work)
-    if not is_compiled:
-        monkeypatch.setattr(report_queries, "new_sums", totals.GroupSums)
     pair, dice, offset = Pair(OnDisk()), Random(minutes), minutes * 60 * 10**9
     pair.send(Account("bank", "EUR"))
     pair.send(AuditEvent("ann", "set_day_offset", days.day_offset_setting(minutes)))
@@ -148,7 +144,7 @@ def test_a_list_visits_each_account_only_a_few_times(later_rows, short_replies, 
             super().add_present(first, end)
 
     visited = []
-    monkeypatch.setattr(report_queries, "new_sums", CountedSums)
+    monkeypatch.setattr(report_queries, "GroupSums", CountedSums)
     pair = Pair()
     pair.send(*(Account(f"c:{number}", "EUR") for number in range(200)))
     query = BalancesQuery(depth=2, at=pair.ledger.time)

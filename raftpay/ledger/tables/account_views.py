@@ -17,12 +17,11 @@ first payment saves a value, the 100. A reader of view 1 copies 150, and overwri
 from array import array
 from bisect import bisect_left
 from collections.abc import Sequence
-from itertools import count
 from typing import Final
 
-from raftpay import native
 from raftpay.ledger.sealed_history import AccountNumbers, BalanceColumns
 from raftpay.ledger.tables.account_columns import SparseColumn, zeros
+from raftpay.ledger.tables.selection import Selection, stamped_since
 
 # These are indexes into the columns of a view: the four balances, the overdraft limits, the guards, and the stamps. An
 # account's *guards* are the bits that say what a transfer must check, such as FROZEN.
@@ -44,27 +43,6 @@ class SavedValues:
         self.columns = tuple(array(column.typecode) for column in columns)
         # The SavedValues that records the later changes, or None while this one is the newest.
         self.following: SavedValues | None = None
-
-
-class Selection:
-    """The ascending account numbers that one read asks for. native/tables/accounts.pxi has a compiled version."""
-
-    def __init__(self, accounts: AccountNumbers) -> None:
-        # Gives each account's index in the selection. For a range, that is the distance from the range's start.
-        self._places = accounts if isinstance(accounts, range) else dict(zip(accounts, count()))
-
-    def undo(self, found: list["array[int]"], accounts: "array[int]", saved: list["array[int]"], start: int) -> None:
-        """Overwrite the selected accounts' cells in `found` with their first saved values from entry `start` on.
-
-        `found` has columns with one cell for each selected account. `accounts` and `saved` are the account numbers and
-        the matching columns of a `SavedValues`. Entries are visited newest first, so the oldest value wins.
-        """
-        places = self._places
-        for entry in reversed(range(start, len(accounts))):
-            if (account := accounts[entry]) in places:
-                place = account - places.start if isinstance(places, range) else places[account]
-                for cells, old in zip(found, saved, strict=True):
-                    cells[place] = old[entry]
 
 
 class AccountsView:
@@ -119,18 +97,16 @@ class AccountsView:
         The result may include an account whose change was rolled back, or left all its values as they were.
         """
         stamps = self.column(_STAMPS, range(first, min(last, self._count)))
-        if native.IS_COMPILED:
-            return native.applying.places_from(stamps, number, first)
-        return array("i", (account for account, stamp in enumerate(stamps, first) if stamp >= number))
+        return stamped_since(stamps, number, first)
 
     def _read(self, accounts: AccountNumbers, indexes: Sequence[int]) -> list["array[int]"]:
         """Return the columns with these `indexes`, each with the cells that `accounts` had when the view was taken."""
         existing = accounts[: bisect_left(accounts, self._count)]
-        result = [_cells_of(self._columns[index], existing) for index in indexes]
+        selection = Selection(existing)
+        result = [selection.cells_of(self._columns[index]) for index in indexes]
         chain = [self._saved]
         while (following := chain[-1].following) is not None:
             chain.append(following)
-        selection = (native.applying.Selection if native.IS_COMPILED else Selection)(existing)
         for saved in reversed(chain):
             start = self._start if saved is self._saved else 0
             selection.undo(result, saved.accounts, [saved.columns[index] for index in indexes], start)
@@ -142,12 +118,4 @@ class AccountsView:
 def set_cells(columns: list["array[int]"], span: range, accounts: "array[int]", values: list["array[int]"]) -> None:
     """Store the values of `accounts` in columns that have a cell for each account of `span`."""
     # `undo` writes the given values over the accounts' cells, which is just what is needed here.
-    (native.applying.Selection if native.IS_COMPILED else Selection)(span).undo(columns, accounts, values, 0)
-
-
-def _cells_of(column: "array[int]", accounts: AccountNumbers) -> "array[int]":
-    if isinstance(accounts, range):
-        return column[accounts.start : accounts.stop]
-    if native.IS_COMPILED:
-        return native.applying.gathered(column, accounts)
-    return array(column.typecode, map(column.__getitem__, accounts))
+    Selection(span).undo(columns, accounts, values, 0)

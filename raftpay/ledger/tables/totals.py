@@ -4,6 +4,8 @@ balance and query/report_queries.py both use this module. The sums have no upper
 No balance is copied. The current balances are added a few thousand accounts at a time. If new rows arrive in between,
 their effect is subtracted for the accounts that are yet to be added. The ledger keeps no running totals instead,
 because those would slow down every write and could not reveal a corrupt balance.
+
+totals.pxd has the types of this module.
 """
 
 from collections.abc import Iterator, Sequence
@@ -17,6 +19,7 @@ from raftpay.ledger.sealed_history import Moves
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.tables.accounts import Accounts
 from raftpay.ledger.tables.row_store import RowStore
+from raftpay.native import cells
 
 # The trial balance yields after summing this many accounts, which takes a millisecond or two.
 _ACCOUNTS_AT_ONCE: Final = 65_536 if native.IS_COMPILED else 2048
@@ -54,15 +57,11 @@ class AccountGroups(NamedTuple):
 
     def name_of(self, account_id: str) -> str | None:
         """Return the name of the account's group, or None if the account is not part of the sum."""
-        prefix, _, hidden, after, until = self
+        prefix, depth, hidden, after, until = self
         if not account_id.startswith(prefix) or (hidden and account_id.startswith(hidden)):
             return None
-        name = self._shortened(account_id)
-        if after and name <= after:
-            return None
-        if until and name > until:
-            return None
-        return name
+        name = _shortened(account_id, len(prefix), depth)
+        return name if _is_between(name, after, until) else None
 
     @property
     def id_range(self) -> IdRange:
@@ -76,69 +75,136 @@ class AccountGroups(NamedTuple):
     def end_of(self, name: str) -> str:
         """Return a text that sorts after the ids of this group, and not after any id of a later group."""
         # "shop:" at depth 1 has all ids that begin with it. "shop" is a single account, which "shop2" may follow.
-        shared = self._shortened(name + _AFTER_ALL_CHARACTERS)
+        shared = _shortened(name + _AFTER_ALL_CHARACTERS, len(self.prefix), self.depth)
         return shared + _AFTER_ALL_CHARACTERS if len(shared) <= len(name) else name + "\0"
 
-    def _shortened(self, account_id: str) -> str:
-        parts = account_id.split(":", self.depth)
-        if len(parts) <= self.depth:
+
+def _shortened(account_id: str, prefix_length: int, depth: int) -> str:
+    end = 0
+    for _ in range(depth):
+        end = account_id.find(":", end) + 1
+        if not end:
             return account_id
-        last_colon_end = len(account_id) - len(parts[-1])
-        return account_id[: max(len(self.prefix), last_colon_end)]
+    return account_id[: max(prefix_length, end)]
+
+
+def _is_between(name: str, after: str, until: str) -> bool:
+    return (not after or name > after) and (not until or name <= until)
+
+
+class _Line:
+    """The totals of one group in one currency."""
+
+    def __init__(self) -> None:
+        self.accounts = 0
+        self.debits_pending = self.debits_posted = self.credits_pending = self.credits_posted = 0
 
 
 class GroupSums:
-    """Accumulates balances by group and currency. native/tables/sums.pxi has a compiled version of this class."""
+    """Accumulates balances by group and currency."""
 
     def __init__(self, accounts: Accounts, groups: AccountGroups) -> None:
-        self._accounts = accounts
-        self._groups = groups
-        # A *line* has the totals of one group in one currency: the number of accounts, and then the sums of debits
-        # pending, debits posted, credits pending and credits posted.
-        self._lines: dict[tuple[str, str], list[int]] = {}
+        self._ids = accounts.ids
+        self._currencies = accounts.currencies
+        balances = [cells.checked(column, "q") for column in accounts.balance_columns()]
+        self._debits_pending, self._debits_posted, self._credits_pending, self._credits_posted = balances
+        self._prefix, self._depth, self._hidden, self._after, self._until = groups
+        # The `_count` lines, by group and then by currency.
+        self._lines: dict[str, dict[str, _Line]] = {}
+        self._count = 0
+        # The next account is likely to have the last one's group and currency, so these are remembered. Each id that
+        # begins with `_shared` is in that group, unless it is hidden. No id begins with _AFTER_ALL_CHARACTERS.
+        self._shared = _AFTER_ALL_CHARACTERS
+        self._group: dict[str, _Line] = {}
+        self._currency = ""
+        self._line: _Line | None = None
+        # Without any condition or depth, all accounts are in the group "".
+        self._reads_ids = any(groups)
+        if not self._reads_ids:
+            self._lines[""] = self._group
 
     def __len__(self) -> int:
-        return len(self._lines)
+        return self._count
 
     def lines(self) -> dict[tuple[str, str], list[int]]:
         """Return the number of accounts and the sums of the four balances, keyed by group name and currency."""
-        return self._lines
+        result = {}
+        for name, group in self._lines.items():
+            for currency, line in group.items():
+                sums = [line.debits_pending, line.debits_posted, line.credits_pending, line.credits_posted]
+                result[name, currency] = [line.accounts, *sums]
+        return result
 
     def add(self, account: int, figures: Sequence[int]) -> None:
         """Add `figures` to the totals of the account's group. They are a count of accounts, then the four balances."""
-        if line := self._line_of(account):
-            for column, figure in enumerate(figures):
-                line[column] += figure
+        line = self._line_of(account)
+        if line is not None:
+            line.accounts += figures[0]
+            line.debits_pending += figures[1]
+            line.debits_posted += figures[2]
+            line.credits_pending += figures[3]
+            line.credits_posted += figures[4]
 
     def add_present(self, first: int, end: int) -> None:
         """Add the current balances of the accounts [first, end)."""
-        debits_pending, debits_posted, credits_pending, credits_posted = self._accounts.balance_columns()
         for account in range(first, end):
-            if line := self._line_of(account):
-                line[0] += 1
-                line[1] += debits_pending[account]
-                line[2] += debits_posted[account]
-                line[3] += credits_pending[account]
-                line[4] += credits_posted[account]
+            line = self._line_of(account)
+            if line is not None:
+                line.accounts += 1
+                line.debits_pending += cells.get64(self._debits_pending, account)
+                line.debits_posted += cells.get64(self._debits_posted, account)
+                line.credits_pending += cells.get64(self._credits_pending, account)
+                line.credits_posted += cells.get64(self._credits_posted, account)
 
     def subtract(self, moves: Moves, first: int, end: int) -> None:
         """Subtract the effect that the rows in `moves` had on the accounts [first, end)."""
-        for debit, credit, flags, amount, reserved in zip(*moves, strict=True):
-            pending, posted = balance_change(flags, amount, reserved)
-            # A line has the pending debits at index 1 and the pending credits at 3. The posted sum follows each.
-            for column, account in ((1, debit), (3, credit)):
-                if first <= account < end and (line := self._line_of(account)):
-                    line[column] -= pending
-                    line[column + 1] -= posted
+        debits, credits, flags, amounts, reserved = moves
+        assert [column.typecode for column in moves] == ["i", "i", "H", "q", "q"]
+        for place in range(cells.size(debits)):
+            pending, posted = balance_change(
+                cells.get16(flags, place), cells.get64(amounts, place), cells.get64(reserved, place)
+            )
+            debit = cells.get32(debits, place)
+            line = self._line_of(debit) if first <= debit < end else None
+            if line is not None:
+                line.debits_pending -= pending
+                line.debits_posted -= posted
+            credit = cells.get32(credits, place)
+            line = self._line_of(credit) if first <= credit < end else None
+            if line is not None:
+                line.credits_pending -= pending
+                line.credits_posted -= posted
 
-    def _line_of(self, account: int) -> list[int] | None:
+    def _line_of(self, account: int) -> _Line | None:
         """Return the line to which the account belongs, creating it if needed, or None if the account is not summed."""
-        name = self._groups.name_of(self._accounts.ids[account])
-        return None if name is None else self._lines.setdefault((name, self._accounts.currencies[account]), [0] * 5)
+        if self._reads_ids and not self._enter_group(account):
+            return None
+        currency = self._currencies.text(account)
+        # Currencies are interned.
+        if self._line is None or currency is not self._currency:
+            self._currency = currency
+            self._line = self._group.get(currency)
+            if self._line is None:
+                self._line = self._group[currency] = _Line()
+                self._count += 1
+        return self._line
 
-
-def new_sums(accounts: Accounts, groups: AccountGroups) -> "GroupSums | native.applying.GroupSums":
-    return native.applying.GroupSums(accounts, groups) if native.IS_COMPILED else GroupSums(accounts, groups)
+    def _enter_group(self, account: int) -> bool:
+        """Make the account's group the current one. Return False if the account is not summed."""
+        if self._hidden and self._ids.begins_with(account, self._hidden):
+            return False
+        if self._ids.begins_with(account, self._shared):
+            return True
+        if not self._ids.begins_with(account, self._prefix):
+            return False
+        account_id = self._ids.text(account)
+        name = _shortened(account_id, len(self._prefix), self._depth)
+        if not _is_between(name, self._after, self._until):
+            return False
+        self._shared = name if len(name) < len(account_id) else _AFTER_ALL_CHARACTERS
+        self._group = self._lines.setdefault(name, {})
+        self._line = None
+        return True
 
 
 def moves_in_memory(transfers: RowStore, first: int, end: int) -> Iterator[Moves]:
@@ -146,7 +212,7 @@ def moves_in_memory(transfers: RowStore, first: int, end: int) -> Iterator[Moves
     while first < end:
         block = transfers.block_of(first)
         columns = block.debits, block.credits, block.flags, block.amounts, block.target_amounts
-        yield [cells[first - block.first : end - block.first] for cells in columns]
+        yield [column[first - block.first : end - block.first] for column in columns]
         first = block.end
 
 
@@ -156,7 +222,7 @@ def trial_balance(accounts: Accounts, transfers: RowStore) -> Slices[list[Curren
     Rows that arrive later are subtracted. Raises NotCommitted if such a row leaves memory before it was subtracted.
     """
     account_count = len(accounts)
-    sums = new_sums(accounts, AccountGroups())
+    sums = GroupSums(accounts, AccountGroups())
     for first in range(0, account_count, _ACCOUNTS_AT_ONCE):
         if first:
             first_new_row = len(transfers)

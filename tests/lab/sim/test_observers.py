@@ -18,6 +18,9 @@ def test_sums_are_exact_only_because_later_payments_are_subtracted(monkeypatch):
     assert outcome.violation == "", outcome.what
     assert any((fault.kind, fault.whom) == ("kill", "leader") for fault in outcome.faults)
 
-    monkeypatch.setattr(report_queries, "new_sums", GroupSums)
-    monkeypatch.setattr(GroupSums, "subtract", lambda *_: None)
+    class NeverSubtracting(GroupSums):
+        def subtract(self, moves, first, end):
+            pass
+
+    monkeypatch.setattr(report_queries, "GroupSums", NeverSubtracting)
     assert simulate(PLAN).violation == "sums are exact"
