@@ -371,7 +371,7 @@ def test_a_file_that_is_not_there_says_how_to_get_one(tmp_path: Path) -> None:
 
     assert str(caught.value) == (
         f"{tmp_path}/cluster.toml: cannot be read (No such file or directory); "
-        "create one with `raftpay up`, or copy cluster.example.toml"
+        "check the path and its volume. For a new cluster, run `raftpay up` or copy cluster.example.toml"
     )
 
 
