@@ -4,6 +4,8 @@ import os
 import threading
 import time
 import uuid
+from functools import reduce
+from operator import or_
 
 import pytest
 
@@ -57,16 +59,25 @@ def test_a_clock_that_is_set_back_does_not_take_the_ids_back(monkeypatch: pytest
     assert len({first, *later}) == 101
 
 
-def test_ids_go_on_increasing_when_the_tail_runs_over(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ids_go_on_increasing_when_the_counter_runs_over(monkeypatch: pytest.MonkeyPatch) -> None:
     source = IdSource()
     monkeypatch.setattr(time, "time_ns", lambda: 1_000_000_000)
     before = source.new()
-    source._tail = 2**74 - 1
+    source._last = *source._last[:2], 2**48 - 1
 
     ids = [before, source.new(), source.new()]
 
     assert ids == sorted(ids)
+    assert [uuid.UUID(one).int >> 80 for one in ids[:2]] == [1000, 1001]
     assert all(uuid.UUID(one).version == 7 for one in ids)
+
+
+def test_sources_that_begin_in_one_millisecond_differ_in_74_random_bits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time, "time_ns", lambda: 1_000_000_000)
+
+    first, *others = (uuid.UUID(IdSource().new()).int for _ in range(100))
+
+    assert reduce(or_, (first ^ other for other in others)) == 0x0FFF_3FFF_FFFF_FFFF_FFFF
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
