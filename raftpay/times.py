@@ -13,6 +13,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 # The text for each of the 1,440 minutes of a day, from "T00:00:" to "T23:59:".
 _MINUTE_TEXTS: Final = [f"T{hour:02}:{minute:02}:" for hour in range(24) for minute in range(60)]
+_SECOND_TEXTS: Final = [f"{second:02}." for second in range(60)]
 # An ISO 8601 time, with one line of the pattern for each part: a date or a week (2026-01-31, 20260131, 2026-W05 or
 # 2026-W05-6), an optional time of day, and an optional time zone (Z, UTC, +01:00 or Europe/Paris).
 _ISO_TIME: Final = re.compile(
@@ -48,11 +49,10 @@ class TimeRange(NamedTuple):
 def timestamp_of(time_ns: int) -> str:
     """Format a time as RFC 3339 in UTC, with nanoseconds."""
     # The text is built by hand, because datetime's formatting would dominate the time to render a page of transfers.
-    minute = time_ns // 60_000_000_000
-    # The nanoseconds within the minute. Adding 10**11 pads them with zeros: the text is a "1", two digits of seconds,
-    # and nine digits of the fraction.
-    padded_ns = str(time_ns % 60_000_000_000 + 10**11)
-    return f"{_date_text(minute // 1440)}{_MINUTE_TEXTS[minute % 1440]}{padded_ns[1:3]}.{padded_ns[3:]}Z"
+    second = time_ns // 1_000_000_000
+    minute = second // 60
+    fraction = str(time_ns % 1_000_000_000).zfill(9)
+    return f"{_date_text(minute // 1440)}{_MINUTE_TEXTS[minute % 1440]}{_SECOND_TEXTS[second % 60]}{fraction}Z"
 
 
 def utc_text(time_ns: int, between: str = " ", digits: int = 0) -> str:

@@ -7,7 +7,7 @@ begins with a checksum of the route, the id and the filters, which the request f
 import re
 import zlib
 from collections.abc import Awaitable, Callable
-from functools import wraps
+from functools import cache, wraps
 from typing import Any, Final
 
 import msgspec
@@ -18,6 +18,7 @@ from raftpay.gateway.problems import problem
 _BOUND_CURSOR: Final = re.compile(r"q([0-9a-f]{8})-(.+)", re.DOTALL)
 # These may change from page to page. A cursor includes the `position` of its first page.
 _NO_FILTERS: Final = ("cursor", "limit", "position")
+_encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def with_bound_cursor(handler: Callable[..., Awaitable[Any]], path: str) -> Callable[..., Awaitable[Any]]:
@@ -45,7 +46,13 @@ def with_bound_cursor(handler: Callable[..., Awaitable[Any]], path: str) -> Call
 
 def _checksum(path: str, id_: str, query: msgspec.Struct) -> str:
     """Return a checksum of what selects the list. Defaults do not count, so a route can gain a parameter."""
-    defaults = structs.asdict(type(query)())
-    given = {name: value for name, value in structs.asdict(query).items() if value != defaults[name]}
-    filters = sorted(item for item in given.items() if item[0] not in _NO_FILTERS)
-    return f"{zlib.crc32(msgspec.msgpack.encode([path, id_, filters])):08x}"
+    filters = [
+        (name, value) for name, default in _filters_of(type(query)) if (value := getattr(query, name)) != default
+    ]
+    return zlib.crc32(_encode([path, id_, filters])).to_bytes(4).hex()
+
+
+@cache
+def _filters_of(kind: type[msgspec.Struct]) -> list[tuple[str, object]]:
+    """Return the name and the default of each filter in this kind of query, ordered by name."""
+    return sorted(item for item in structs.asdict(kind()).items() if item[0] not in _NO_FILTERS)
