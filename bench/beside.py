@@ -4,8 +4,7 @@ from multiprocessing import get_context
 from multiprocessing.connection import Connection
 from typing import Final
 
-from bench.cluster import ACCOUNTS, use_uncompiled_client
-from raftpay import native
+from bench.cluster import ACCOUNTS, is_client_compiled, use_uncompiled_client
 from raftpay_lab.bench.loads import LOADS, PAYERS, BenchPayers, Load
 from raftpay_lab.bench.results import CallRecorder
 from raftpay_lab.drills.load import LoadTarget, run_load
@@ -23,7 +22,7 @@ def measure_beside(
     """What became of the small requests, and of the bulk."""
     context = get_context("spawn")
     pipe, other_end = context.Pipe()
-    arguments = (place, name, seconds, other_end, native.IS_COMPILED)
+    arguments = (place, name, seconds, other_end, is_client_compiled())
     process = context.Process(target=_pay_when_told, args=arguments, daemon=True)
     process.start()
     other_end.close()

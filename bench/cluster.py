@@ -1,13 +1,14 @@
 """A new cluster on this machine, with the accounts between which the loads of raftpay_lab.bench pay."""
 
 import os
+import runpy
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from raftpay import native
+from raftpay.ledger import command_codec, log_parser
 from raftpay.local.cluster import READY_TIMEOUT_S, LocalCluster
 from raftpay_lab.bench.accounts import SHAPE_ACCOUNTS, open_accounts, open_missing
 from raftpay_lab.drills.load import LoadTarget, run_load
@@ -22,9 +23,14 @@ QUIET_S_MAX: Final = 10.0
 def use_uncompiled_client() -> None:
     """Make this process encode its requests as the client does that applications install.
 
-    RAFTPAY_PURE would also reach the nodes that it starts. Do not run a ledger in this process afterwards.
+    RAFTPAY_PURE would also reach the nodes that it starts.
     """
-    native.IS_COMPILED = False
+    stand_in = runpy.run_path(str(Path(command_codec.__file__).with_name("log_parser.py")))
+    vars(log_parser).update((name, value) for name, value in stand_in.items() if name.startswith(("pack_", "scan_")))
+
+
+def is_client_compiled() -> bool:
+    return log_parser.pack_transfers([]) is not None
 
 
 def place_of(cluster: LocalCluster) -> LoadTarget:

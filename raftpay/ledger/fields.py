@@ -2,7 +2,7 @@
 
 Metadata is a small map of strings. It is stored as a JSON object with sorted keys and no whitespace, or as "" if it is
 empty. Equal maps have equal texts, so rows can be compared and hashed by that text, and SQL can read it as JSON. This
-encoding must never change. native/commands/metadata.pxi writes the same text.
+encoding must never change. parsing/metadata.pxi writes the same text.
 """
 
 import re
@@ -22,14 +22,14 @@ from raftpay.ledger.types import (
     METADATA_VALUE_LENGTH_MAX,
     REFERENCE_LENGTH_MAX,
 )
+from raftpay.native import cells
 
 _CURRENCY: Final = re.compile(rf"[A-Z0-9._-]{{1,{CURRENCY_LENGTH_MAX}}}")
 
 
 def is_id(text: str) -> bool:
     """Return whether `text` is a valid account or transfer id: 1-64 characters in the range 0x21-0x7e."""
-    # These string methods take half the time of a regular expression.
-    return 0 < len(text) <= ID_LENGTH_MAX and text.isascii() and text.isprintable() and " " not in text
+    return 0 < len(text) <= ID_LENGTH_MAX and cells.is_printable(text)
 
 
 def is_currency(text: str) -> bool:

@@ -1,8 +1,8 @@
 """The flag bits of transfers, rows and accounts, and the sets of them that several modules use.
 
-Each bit is defined only here. The public enums in types.py explain what a client can ask for with it, and the compiled
-code gets it through native/constants.toml. The bits are stored and sent, so none may change. They are plain integers,
-because an operation on an enum is too slow for code that runs for every transfer.
+Each bit is defined only here. The public enums in types.py explain what a client can ask for with it. The bits are
+stored and sent, so none may change. They are plain integers, because an operation on an enum is too slow for code that
+runs for every transfer.
 
 A *row* is what the ledger stores for a transfer (row.py). A transfer's *target* is the earlier transfer that it posts,
 voids, adjusts or reverses.
@@ -34,6 +34,10 @@ NOTE: Final = 1 << 14
 EXPIRY: Final = 1 << 15
 # Asks the ledger to compute the amount. A row stores that amount, and never this flag.
 TAKE_REST: Final = 1 << 16
+
+# A scan of encoded events (command_codec.py) adds these bits to their flags if any has metadata or a value date.
+HAS_METADATA: Final = 1 << 24
+HAS_VALUE_DATE: Final = 1 << 25
 
 # Sets of the flags that a client sends with a transfer.
 

@@ -6,7 +6,7 @@ that keeps the rest, is ended, and a new row reserves the rest (system_rows.py).
 100 in that way adds a post of 30 and a hold of 70.
 
 Each field of `LedgerRow` declares its column once. Blocks, snapshots, digests, segments, Parquet files, lookup files
-and the SQL view are all derived from that declaration.
+and the SQL view are all derived from that declaration. Only row_cells.py lists the columns again, for speed.
 
 1. A new column goes at the end, with a default of 0 or "" and with `since`, the command version that can first fill it.
    The order, names and types of existing columns never change, because stored bytes and digests depend on them.
@@ -26,8 +26,9 @@ from typing import Annotated, Any, ClassVar, Final, get_args
 
 from msgspec import Struct, structs
 
-from raftpay.ledger.flags import ENDING, EXPIRY, MOVES_NOTHING, PENDING, POST, REVERSAL, VOID
+from raftpay.ledger.flags import ENDING, MOVES_NOTHING, REVERSAL
 from raftpay.ledger.results import Refusal
+from raftpay.ledger.row_arithmetic import pending_change, posted_change
 from raftpay.native.cells import TextColumn, offsets_with, selected
 
 # The column types. The numeric ones are typecodes of the `array` module.
@@ -109,14 +110,6 @@ class LedgerRow(Struct, frozen=True, array_like=True, gc=False):
     # In a row that reserves the rest of a changed hold, this is the deadline in nanoseconds, or 0 for never. In a
     # reversal, it may be PARTIAL_REFUND_MARK, because no flag bit is free for that mark.
     expires_at: Annotated[int, Column("deadlines", INT64, since=5)] = 0
-
-    @property
-    def is_partial_refund(self) -> bool:
-        """Whether this is a refund that is marked as partial.
-
-        Not every partial refund is marked: only one that is made after an earlier refund of its payment was reversed.
-        """
-        return bool(self.flags & REVERSAL) and self.expires_at == PARTIAL_REFUND_MARK
 
 
 # The Column of each field of LedgerRow except `row`, taken from the field's annotation, and given the field's name.
@@ -256,13 +249,7 @@ def balance_change(flags: int, amount: int, reserved: int) -> tuple[int, int]:
     Both sides change by the same amounts, which keeps the ledger balanced. `reserved` is the amount of the hold that a
     post, void or expiry ends.
     """
-    if flags & PENDING:
-        return amount, 0
-    if flags & POST:
-        return -reserved, amount
-    if flags & (VOID | EXPIRY):
-        return -reserved, 0
-    return 0, amount
+    return pending_change(flags, amount, reserved), posted_change(flags, amount)
 
 
 class RowBlock(RowColumns):

@@ -45,11 +45,6 @@ def spends_id(result: Result, *, flags: int = 0, is_transaction: bool = False) -
     return result.result_class is STATE
 
 
-# `spends_id` as a table for the compiled ledger, indexed by result number. The table is for a transfer without flags:
-# the compiled code leaves the case with KEEP_REST to Python.
-SPENDS_ID: Final = tuple(map(spends_id, CreateTransferResult))
-
-
 def retry_advice(
     result: Result, *, flags: int = 0, is_transaction: bool = False, is_repeat: bool = False
 ) -> RetryAdvice:

@@ -30,6 +30,8 @@ from msgspec import Struct
 
 from raftpay.ledger.flags import ADJUST, CONTINUING, KEEP_REST, POST, SUCCESSOR
 from raftpay.ledger.row import LedgerRow
+from raftpay.ledger.row_arithmetic import captured
+from raftpay.ledger.row_cells import Row
 from raftpay.ledger.types import Condition, Transfer
 
 
@@ -62,7 +64,7 @@ _NO_DETAILS: Final = NoteDetails()
 _decode: Final = msgspec.json.Decoder(NoteDetails).decode
 
 
-def note_details(note: LedgerRow) -> NoteDetails:
+def note_details(note: LedgerRow | Row) -> NoteDetails:
     return _decode(note.reference) if note.reference else _NO_DETAILS
 
 
@@ -96,7 +98,8 @@ def successors_max(events: Iterable[Transfer]) -> int:
 
 def hold_id(row_id: str) -> str:
     """Return a hold's id, given the id of any of its rows. The hold "ID" has the rows "ID", "ID 1", "ID 2", ..."""
-    return row_id.partition(" ")[0]
+    space = row_id.find(" ")
+    return row_id if space < 0 else row_id[:space]
 
 
 def successor_id(hold: str, number: int) -> str:
@@ -111,6 +114,4 @@ def next_successor_id(row_id: str) -> str:
 
 def captured_before(hold: LedgerRow) -> int:
     """Return how much of the hold had already been captured when this row of the hold was added."""
-    # A hold's first row lacks KEEP_REST, and precedes every capture. Its successors have that flag, and their
-    # `hold_total` is what was captured plus what they reserve.
-    return hold.hold_total - hold.amount if hold.flags & KEEP_REST else 0
+    return captured(hold.flags, hold.amount, hold.hold_total)

@@ -5,7 +5,6 @@ A *typed module* is an ordinary Python file with its C types in a .pxd beside it
 them, or none. Uncompiled, the same Python runs several times more slowly. RAFTPAY_PURE=1 asks for that.
 
     cells.pyx     has the containers of the ledger, with containers/, and the primitives that typed modules use
-    applying.pyx  applies transfers from the log to the ledger's columns, with commands/, tables/ and rules/
     sealing.pyx   reads pieces of files from the kernel's page cache, with indexes/
     paging.pyx    reads rows from those files and from memory into replies, with queries/
 
@@ -29,7 +28,7 @@ from raftpay.errors import ConfigError
 from raftpay.native.sources import Sources
 
 if TYPE_CHECKING:
-    from raftpay.native import applying, paging, sealing
+    from raftpay.native import paging, sealing
     from raftpay.native.cells import IdRows, InternedTexts, Names, TextColumn
 else:
 

@@ -55,8 +55,8 @@ class KeyedIds:
     Such an id has the form `DIGEST:RUN:LINE` of other generated ids, with the run number 0, which no file has. Nodes
     treat that form specially, in two ways:
 
-    - They refuse it from a token that is limited to some accounts (server/writes/account_scope.py). Otherwise its owner
-      could predict an id, take it, and so block somebody else's payment.
+    - They refuse it from a token that is limited to some accounts (server/writes/transfer_scope.py). Otherwise its
+      owner could predict an id, take it, and so block somebody else's payment.
     - They summarise old ids as ranges, by the hash at their start (history/index/id_ranges.py). The ids of a new name
       normally lie in no range, so even a node that lacks some history files can tell that they are unused.
     """

@@ -1,4 +1,4 @@
-"""Compares the compiled ledger with the Python one, command by command: answers, digests, images, pages, sealed files.
+"""Compares the ledger compiled and uncompiled, command by command: answers, digests, images, pages, sealed files.
 
 Each runs in a process of its own and makes the same random commands from a seed: everyday batches of hundreds of
 transfers of all kinds with a few odd ones among them, anything at all from CardMaker, and damaged log entries.
@@ -69,8 +69,6 @@ from tests.ledger.random_commands import (
 from tests.ledger.sealed_in_memory import SealedInMemory
 
 COMMANDS = 120
-# One odd leg takes its whole transaction to Python, and TAKE_REST is not compiled.
-COMPILED_SHARE_MIN = 0.65
 SIZES = ((1, 1), (8, 30), (512, 3000), (4096, 20_000))
 FIRST_NUMBERS = (0, 0, 2**31 - 1000, 2**32 - 1000)
 LIMITED = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
@@ -107,9 +105,8 @@ Sent = TypeVar("Sent")
 class Run:
     """One ledger and its commands, both from the seed.
 
-    counts: of transfers "sent", of those answered by "compiled" code alone, of each result, of each flag created,
-    and of accounts "opened" by compiled code. "limited", "reversals" and "sealed" count the events in commands of only
-    that kind, and "compiled limited" and so on those of them that compiled code answered.
+    counts: of transfers "sent", of each result, and of each flag created. "limited", "reversals" and "sealed" count the
+    events in commands of only that kind.
     """
 
     def __init__(self, seed: int) -> None:
@@ -168,13 +165,11 @@ class Run:
         return Command(self.ledger.time + self.dice.randrange(1, 10**10), list(requests))
 
     def apply_only(self, kind: str) -> str:
-        """Apply a command whose events are all of one kind, and count how many of them take the compiled path."""
+        """Apply a command whose events are all of one kind, and count them."""
         requests = getattr(self, f"{kind}_requests")()
-        before = self.counts["compiled"]
         shown = self.apply(Command(self.ledger.time + 1, requests))
         events = [event for request in requests for event in request.events]
         self.counts[kind] += sum(len(event.legs) or 1 if isinstance(event, Transaction) else 1 for event in events)
-        self.counts[f"compiled {kind}"] += self.counts["compiled"] - before
         return shown
 
     def limited_requests(self) -> list[CreateTransfers]:
@@ -351,9 +346,7 @@ class Run:
         if not self.ledger.time < read.time < command.time + 10**12:
             return "mistimed"
         ledger = self.ledger
-        self.counts.subtract(compiled=ledger.compiled_count, opened=ledger._accounts.compiled_count)
         answers = ledger.apply(read, version=1 if not self.dice.randrange(40) else COMMAND_VERSION)
-        self.counts.update(compiled=ledger.compiled_count, opened=ledger._accounts.compiled_count)
         for request, answer in zip(command.requests, answers, strict=False):
             if isinstance(request, CreateTransfers):
                 created = [event for event, result in zip(request.events, answer.results, strict=False) if not result]
@@ -448,10 +441,7 @@ def main() -> None:
     while not seeds or time.monotonic() < end:
         counts += compare([secrets.randbits(48)])
         seeds += 1
-        share = counts["compiled"] / counts["sent"]
-        print(f"{seeds} seeds, {counts['sent']:,} transfers, {share:.1%} compiled: no difference", flush=True)
-    # The share differs widely from seed to seed, so a few say little. test_native.py checks it on fixed ones.
-    assert seeds < 20 or share >= COMPILED_SHARE_MIN, "too few transfers took the compiled path"
+        print(f"{seeds} seeds, {counts['sent']:,} transfers: no difference", flush=True)
 
 
 if __name__ == "__main__":

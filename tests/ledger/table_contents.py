@@ -1,6 +1,7 @@
 """Everything that the tables of a ledger hold, for tests that ask whether two states are the same to the last cell."""
 
 from array import array
+from types import GetSetDescriptorType, MemberDescriptorType
 from typing import Any
 
 from raftpay.ledger.tables.ledger_tables import LedgerTables
@@ -18,8 +19,12 @@ WITHOUT_MEANING = {
     "transfers.is_out_of_order",
 }
 # The endings of a block follow from its rows.
-ELSEWHERE = {"details", "first_limits", "changed_metadata", "blocks", "open", "retained", "_endings", "endings_known"}
-ELSEWHERE |= {"_reversals", "reversals_known", "empty_holds", "on_metadata"}
+ELSEWHERE = {"details", "first_limits", "changed_metadata", "blocks", "open", "retained", "endings_known"}
+ELSEWHERE |= {"reversals_known", "empty_holds", "on_metadata"}
+# These exist only to reach other fields quickly, and cannot be seen once they are compiled.
+ELSEWHERE |= {"open_cells", "oldest_row"}
+# A compiled class shows its properties as it shows its fields.
+ELSEWHERE |= {"failed_count", "next_slot"}
 
 
 def contents(state: LedgerTables) -> dict[str, Any]:
@@ -30,7 +35,7 @@ def contents(state: LedgerTables) -> dict[str, Any]:
         **{f"block {block.first}": block for block in state.transfers.blocks},
     }
     cells: dict[str, Any] = {"failed_ids": list(state.failed_ids), "volume": state.volume}
-    cells["due"] = state.pendings.deadlines.due(TIME_MAX)
+    cells["due"] = state.pendings.deadlines.due(TIME_MAX, 0, len(state.pendings.deadlines))
     cells["empty_holds"] = dict(state.pendings.empty_holds)
     reversed_refunds, first = state.transfers.reversed_amounts.reversed_refunds, state.transfers.firsts[0]
     cells["reversed_refunds"] = {row: amount for row, amount in reversed_refunds.items() if amount and row >= first}
@@ -41,10 +46,17 @@ def contents(state: LedgerTables) -> dict[str, Any]:
     cells["sparse"] = [list(column.items(0, count)) for column in (accounts.first_limits, accounts.changed_metadata)]
     cells["accounts.rows"] = len(accounts.rows), [accounts.rows[id_] for id_ in accounts.ids]
     for name, table in tables.items():
-        for column in (slot for kind in type(table).__mro__[:-1] for slot in kind.__slots__):
+        for column in fields_of(table):
             if f"{name}.{column}" not in {*WITHOUT_MEANING, "accounts.rows"} and column not in ELSEWHERE:
                 cells[f"{name}.{column}"] = plain(getattr(table, column))
     return cells
+
+
+def fields_of(table: object) -> list[str]:
+    """Return the names of the table's public fields. A compiled class has a descriptor for each."""
+    declared = {name: value for kind in type(table).__mro__[:-1] for name, value in vars(kind).items()}
+    names = [name for name, value in declared.items() if isinstance(value, GetSetDescriptorType | MemberDescriptorType)]
+    return sorted(name for name in {*names, *getattr(table, "__dict__", ())} if not name.startswith("_"))
 
 
 def plain(column: Any) -> Any:

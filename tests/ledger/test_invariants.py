@@ -4,6 +4,7 @@ import pytest
 
 from raftpay.ledger import Account, AccountFlag, Command, CreateAccounts, CreateTransfers, Ledger, Transfer
 from raftpay.ledger.flags import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, VOID
+from raftpay.ledger.row_cells import Row
 
 A, B, DEBITS_LIMITED, CREDITS_LIMITED = range(4)
 
@@ -58,11 +59,12 @@ def test_a_damaged_payment_is_not_reversed(ledger: Ledger, column: str, cell: in
 def test_a_row_that_the_rules_should_have_refused_is_not_entered(
     ledger: Ledger, flags: int, debit: int, credit: int, amount: int, target_id: str
 ) -> None:
-    tables, event = ledger._tables, Transfer("t", "", "", amount, flags=flags)
-    target = tables.transfers.find(target_id)
+    tables, row = ledger._tables, Row()
+    row.id, row.flags, row.debit, row.credit, row.amount, row.timestamp = "t", flags, debit, credit, amount, 100
+    target = tables.transfers.target(target_id)
 
     with pytest.raises(AssertionError):
-        tables.enter(event, debit=debit, credit=credit, amount=amount, timestamp=100, code=0, target=target)
+        tables.enter(row, target)
 
 
 def test_an_account_that_was_forced_beyond_its_limit_can_still_settle_its_holds(ledger: Ledger) -> None:

@@ -1,4 +1,4 @@
-"""The compiled part of the ledger. The other tests of this room use it, too, unless RAFTPAY_PURE is set."""
+"""The ledger's parser and containers, which are written in Cython, and the comparison with the uncompiled ledger."""
 
 from array import array
 from datetime import date
@@ -21,9 +21,9 @@ from raftpay.ledger import (
     Transaction,
     Transfer,
     TransferFlag,
+    log_parser,
 )
 from raftpay.ledger.command_codec import (
-    HAS_METADATA,
     encode_events,
     encode_transactions,
     pack_transfers,
@@ -33,12 +33,12 @@ from raftpay.ledger.command_codec import (
     scan_transfers,
 )
 from raftpay.ledger.fields import encode_metadata
+from raftpay.ledger.flags import HAS_METADATA
 from raftpay.ledger.row import joined_texts
-from raftpay.ledger.rules.batches import create_batch
 from raftpay.ledger.tables.holds import Deadlines
 from raftpay.ledger.types import COMMAND_VERSION
-from raftpay.native.cells import IdRows, selected
-from tests.ledger.both_ways import COMPILED_SHARE_MIN, Run, compare
+from raftpay.native.cells import IdRows, NumberLists, Packer, selected
+from tests.ledger.both_ways import Run, compare
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.table_contents import contents
 
@@ -60,7 +60,6 @@ COMMON = (
     "transactions",
     "reversed",
     "TARGET_NOT_PERMITTED",
-    "opened",
 )
 
 
@@ -72,80 +71,61 @@ def logged(command: Command) -> bytes:
 def test_compiled_and_python_ledgers_agree_on_random_commands() -> None:
     counts = compare(SEEDS)
 
-    assert counts["compiled"] >= COMPILED_SHARE_MIN * counts["sent"] > 10_000
+    assert counts["sent"] > 10_000
     assert [flag.name for flag in TransferFlag if not counts[flag.name]] == []
     assert min(counts[name] for name in COMMON) > 100
-    for kind, share in (("limited", 0.7), ("reversals", 0.2), ("sealed", 0.5)):
-        assert counts[f"compiled {kind}"] > share * counts[kind] > 50
+    assert min(counts[kind] for kind in ("limited", "reversals", "sealed")) > 50
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
-def test_both_paths_leave_every_cell_the_same_after_odd_batches(seed: int) -> None:
+def test_parsed_and_decoded_commands_leave_every_cell_the_same(seed: int) -> None:
     dice, maker = Random(seed), CommandMaker(has_long_batches=True)
-    compiled, python = Ledger(), Ledger()
+    parsing, decoding = Ledger(), Ledger()
     for number in range(150):
-        maker.time, maker.next_expiry = python.time, python.next_expiry
+        maker.time, maker.next_expiry = decoding.time, decoding.next_expiry
         command = maker.command(dice) if number else maker.first_command()
-        time = command.time
-        for request in command.requests:
-            if not isinstance(request, CreateTransfers):
-                python.apply(Command(time, [request]))
-                compiled.apply(Command(time, [request]))
-            else:
-                python._tables.begin_request("")
-                python._tables.release_due(time)
-                python._tables.begin_request(request.by)
-                expected = create_batch(python._transfers, request.events, time)
-                maker.created += [event for event, result in zip(request.events, expected, strict=True) if not result]
+        answers = decoding.apply(command)
+        for request, answer in zip(command.requests, answers, strict=True):
+            if isinstance(request, CreateTransfers):
+                maker.created += [one for one, result in zip(request.events, answer.results, strict=True) if not result]
 
-                assert compiled.apply(Command(time, [request]))[0].results == expected
-            python.time = compiled.time
-            time = compiled.time + 1
-        assert contents(compiled._tables) == contents(python._tables)
-
-
-@pytest.mark.parametrize("others", [[], [CreateAccounts([Account("late", "EUR")])]], ids=["alone", "with accounts"])
-def test_a_rare_transfer_goes_to_python_with_its_chain_and_no_more(others: list[CreateAccounts]) -> None:
-    ledger = Ledger()
-    poor = Account("poor", "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, overdraft_limit=5)
-    ledger.apply(Command(1, [CreateAccounts([poor, Account("shop", "EUR")])]))
-    events = [
-        Transfer("held", "poor", "shop", 3, flags=TransferFlag.PENDING, timeout_s=1),
-        Transfer("linked", "poor", "shop", 1, flags=TransferFlag.LINKED),
-        Transfer("negative", "poor", "shop", -1),
-        Transfer("too-much", "poor", "shop", 3),
-        Transfer("post", "", "", None, flags=TransferFlag.POST_PENDING, target_id="held"),
-    ]
-
-    answers = ledger.apply(read_command(logged(Command(100, [CreateTransfers(events), *others]))))
-
-    assert [bool(result) for result in answers[0].results] == [False, True, True, True, False]
-    assert ledger.compiled_count == 3
+        assert parsing.apply(read_command(logged(command))) == answers
+        assert contents(parsing._tables) == contents(decoding._tables)
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_compiled_code_opens_accounts_as_the_python_rule_does(seed: int) -> None:
-    run, python = Run(seed), Ledger()
-    compiled = run.ledger = Ledger()
+def test_parsed_accounts_open_as_decoded_ones_do(seed: int) -> None:
+    run, decoding = Run(seed), Ledger()
+    parsing = run.ledger = Ledger()
     run.batch = 60
-    for ledger in (compiled, python):
+    for ledger in (parsing, decoding):
         ledger.apply(Command(1, [CreateAccounts([Account("p1", "EUR")])]))
     for _ in range(80):
-        request, time = run.openings(), compiled.time + run.dice.choice((1, 10**6))
-        python._tables.begin_request(request.by)
+        command = Command(parsing.time + run.dice.choice((1, 10**6)), [run.openings()])
 
-        expected = create_batch(python._accounts, request.events, time)
+        assert parsing.apply(read_command(logged(command))) == decoding.apply(command)
+    assert contents(parsing._tables) == contents(decoding._tables)
+    assert parsing.account_count > 500
 
-        assert compiled.apply(Command(time, [request]))[0].results == expected
-    assert contents(compiled._tables) == contents(python._tables)
-    assert compiled._accounts.compiled_count > 0.95 * compiled.account_count > 500
+
+def test_an_id_that_the_ledger_keeps_is_not_overwritten_by_a_later_event() -> None:
+    """The parser reuses the strings of its events, but only those that nothing else refers to."""
+    ledger = Ledger()
+    accounts = [Account(f"a{number:03}", f"C{number:03}") for number in range(100)]
+    refused = [Transfer(f"t{number:03}", "a000", "nobody", 1) for number in range(100)]
+
+    for request in (CreateAccounts(accounts), CreateTransfers(refused)):
+        ledger.apply(read_command(logged(Command(ledger.time + 1, [request]))))
+
+    assert list(ledger.tables.accounts.currencies[:]) == [account.currency for account in accounts]
+    assert list(ledger.tables.failed_ids) == [transfer.id for transfer in refused]
 
 
 def test_ended_deadlines_are_dropped_a_part_at_a_time_and_the_others_keep_their_order() -> None:
     dice, count = Random(1), 100_000
     statuses, times = array("B", dice.choices((0, 1, 1), k=count)), dice.choices(range(10**6), k=count)
-    deadlines = native.applying.Deadlines(statuses, array("q", [0]))
+    deadlines = Deadlines(statuses, array("q", [0]))
     for slot, at in enumerate(times):
         deadlines.add(at, slot)
 
@@ -182,11 +162,10 @@ def test_accounts_that_are_scanned_can_be_decoded_and_open_as_decoded_ones_do() 
     for events in (whole[:at] + bytes([byte]) + whole[at + 1 :] for at in range(len(whole)) for byte in changes):
         if scan_accounts(events)[0]:
             decoded, from_log, python = msgspec.msgpack.decode(events, type=list[Account]), Ledger(), Ledger()
-            python.apply(Command(1, []))
 
             (answer,) = from_log.apply(read_command(b"\x06\x92\x05\x91\x92\x01" + events))
 
-            assert answer.results == create_batch(python._accounts, decoded, 5)
+            assert [answer] == python.apply(Command(5, [CreateAccounts(decoded)]))
             assert from_log.lookup_accounts([one.id for one in decoded]) == python.lookup_accounts(
                 [one.id for one in decoded]
             )
@@ -244,27 +223,64 @@ def test_transactions_that_are_scanned_can_be_decoded_and_damaged_ones_are_read_
             assert count in (0, sum(event.weight for event in decoded))
 
 
-def test_the_heaps_of_deadlines_agree() -> None:
-    dice, statuses = Random(1), array("B")
-    heaps = (native.applying.Deadlines(statuses, array("q", [0])), Deadlines(statuses, array("q", [0])))
+def test_the_heap_of_deadlines_stays_sorted_through_rollbacks_and_ended_holds() -> None:
+    dice, statuses, entries = Random(1), array("B"), []
+    heap = Deadlines(statuses, array("q", [0]))
     for _ in range(500):
         added = [(dice.randrange(50), len(statuses) + place) for place in range(dice.randrange(8))]
         kept = added[: dice.randrange(8)]
         statuses.extend([0] * len(kept))
-        for heap in heaps:
-            for at, slot in added:
-                heap.add(at, slot)
-            for _, slot in reversed(added[len(kept) :]):
-                heap.roll_back(slot)
-            if len(statuses) % 97 == 0:
-                heap.drop_ended()
-        due = heaps[1].due(TIME_MAX)
+        entries += kept
+        for at, slot in added:
+            heap.add(at, slot)
+        for _, slot in reversed(added[len(kept) :]):
+            heap.roll_back(slot)
+        if len(statuses) % 97 == 0:
+            heap.drop_ended()
+        due = sorted(entry for entry in entries if not statuses[entry[1]])
 
-        assert sorted(slot for _, slot in due) == [slot for slot, status in enumerate(statuses) if not status]
-        assert heaps[0].due(TIME_MAX) == due
-        assert heaps[0].first() == heaps[1].first() == next(iter(due), None)
+        assert heap.due(TIME_MAX, 0, len(heap)) == due
+        assert heap.first() == next(iter(due), None)
         for _, slot in due[: dice.randrange(4)] + due[-1:]:
             statuses[slot] = 1
+
+
+def test_lists_of_numbers_are_those_of_a_dict_of_lists() -> None:
+    dice, lists, expected = Random(1), NumberLists(), dict[int, list[int]]()
+    for number in range(3000):
+        owner = dice.randrange(400)
+        own = expected.setdefault(owner, [])
+        if own and not dice.randrange(4):
+            own.pop()
+            assert lists.pop(owner) == len(own)
+        else:
+            own.append(number)
+            assert lists.append(owner, number, 0) == len(own)
+
+    lists.begin_trimming()
+    lists.trim(len(lists), 2900)
+
+    for owner, own in expected.items():
+        found = lists.of(owner).tolist()
+        # A list that has lost its last number may stay until a later pass.
+        assert found == own if own and own[-1] >= 2900 else found in ([], own)
+    assert 0 < len(lists) < len(expected) // 2
+
+
+def test_values_of_any_size_are_packed_as_msgspec_packs_them() -> None:
+    numbers = [2**bits - step for bits in range(65) for step in (1, 0)][:-1]
+    texts = ["家", *("x" * size for size in (0, 31, 32, 255, 256, 65_535, 65_536))]
+    packer = Packer()
+
+    for values in (numbers, texts, [None] * 15, [None] * 16, [None] * 65_536):
+        packer.put_array(len(values))
+        for value in values:
+            if value is None:
+                packer.put_none()
+            else:
+                (packer.put_text if isinstance(value, str) else packer.put_number)(value)
+
+        assert packer.take() == msgspec.msgpack.encode(values)
 
 
 def test_the_table_of_ids_is_a_dict() -> None:
@@ -306,10 +322,9 @@ def test_each_character_of_metadata_is_stored_alike_at_every_place_in_a_word() -
     pairs = [{"k": f"{'x' * at}{chr(code)}é{'y' * 9}"} for at in range(9) for code in range(0x100)]
     events = [Transfer(f"t{number}", "a", "b", 1, metadata=one) for number, one in enumerate(pairs)]
 
-    ledger.apply(Command(100, [CreateTransfers(events)]))
+    ledger.apply(read_command(logged(Command(100, [CreateTransfers(events)]))))
 
     assert ledger._tables.transfers.blocks[0].metadata[:] == [*map(encode_metadata, pairs)]
-    assert ledger.compiled_count == 9 * (0x100 - 0x20)
 
 
 def test_texts_of_any_length_are_encoded_alike() -> None:
@@ -355,7 +370,7 @@ def test_corrupt_rows_of_a_snapshot_are_not_replayed(column: str, cell: int, err
     getattr(block, column)[0] = cell
 
     with pytest.raises(error):
-        native.applying.replay(ledger._tables, block)
+        ledger._tables.replay(block)
 
 
 def test_texts_are_copied_and_compared_alike_whatever_their_length() -> None:
@@ -387,11 +402,11 @@ def test_legs_are_sent_without_the_empty_fields_that_an_older_leader_rejects(mon
     legs = [Transfer("", "a", "b", 1, **fields) for fields in later]
     events = [Transaction("t", legs, [Condition("a", 0)], {"k": "v"}), Transaction("u", legs[:1])]
 
-    packed = native.applying.pack_transactions(msgspec.msgpack.encode(events))
+    packed = log_parser.pack_transactions(events)
 
     assert [len(leg) for leg in msgspec.msgpack.decode(packed)[0][1]] == [11, 12, 13]
     assert pack_transfers(legs)[0] == encode_events(legs)[1:]
-    monkeypatch.setattr(native, "IS_COMPILED", False)
+    monkeypatch.setattr(log_parser, "pack_transactions", lambda _: None)
     assert packed == encode_transactions(events)
 
 
@@ -402,9 +417,9 @@ def test_dates_are_read_as_msgspec_reads_them() -> None:
         event = Transfer(text, "a", "b", 1, value_date=text)
         sent += [event] * scan_transfers(msgspec.msgpack.encode([event]))[0]
 
-    ledger.apply(Command(ledger.time + 1, [CreateTransfers(sent)]))
+    ledger.apply(read_command(logged(Command(ledger.time + 1, [CreateTransfers(sent)]))))
 
-    assert len(sent) == ledger.compiled_count == 5 * 365 + 2
+    assert len(sent) == ledger.transfer_count == 5 * 365 + 2
     assert all(str(one.value_date) == one.id for one in ledger.lookup_transfers([event.id for event in sent]))
 
 
@@ -449,9 +464,3 @@ def test_the_table_of_ids_refuses_unknown_and_impossible_ids() -> None:
 def test_a_column_of_texts_raises_where_it_has_no_answer(misuse, error: type[Exception]) -> None:
     with pytest.raises(error):
         misuse(native.TextColumn())
-
-
-def test_the_requests_of_an_unlimited_caller_are_not_screened() -> None:
-    request = msgspec.Raw(msgspec.msgpack.encode(CreateTransfers([Transfer("t", "a", "b", 1)], "ann")))
-
-    assert Ledger().screen(request, "ann", ()) is None

@@ -128,7 +128,7 @@ def test_a_row_from_disk_with_an_unknown_account_is_not_reversed(debit: int, cre
         timeout_s=0,
     )
 
-    with pytest.raises(IndexError, match="unknown account"):
+    with pytest.raises(IndexError, match="out of range"):
         ledger.apply(command)
 
 

@@ -4,8 +4,9 @@ import pytest
 
 from raftpay.ledger import Access, AuditEvent, CreateTransfers, Operate, OperatorAction, Transfer
 from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
+from raftpay.ledger.row_cells import Row
 from raftpay.ledger.rules.admin_actions import granted_at
-from raftpay.ledger.rules.permissions import TargetTransfer, is_in_prefix, may_target
+from raftpay.ledger.rules.permissions import is_in_prefix, may_target
 from raftpay.ledger.types import COMMAND_VERSION
 from tests.ledger.card_payments import HOLD, on
 from tests.ledger.sealing_ledger import F, SealingLedger
@@ -36,9 +37,12 @@ ACCESS = {entry.name: entry for entry in [*CALLERS, Access("revoked", "")]}
     ],
 )
 def test_who_may_target_a_transfer_from_ann_to_the_shop(maker, target_flags, flags, allowed):
-    target = TargetTransfer(target_flags, maker, "ann", "shop")
+    tables, target = SealingLedger(COMMAND_VERSION).ledger.tables, Row()
+    tables.access.update(ACCESS)
+    target.flags, target.caller = target_flags, maker
+    target.debit, target.credit = tables.accounts.rows["ann"], tables.accounts.rows["shop"]
 
-    assert ", ".join(one.name for one in CALLERS if may_target(ACCESS, one.name, flags, target)) == allowed
+    assert ", ".join(one.name for one in CALLERS if may_target(tables, one.name, flags, target)) == allowed
 
 
 def test_no_prefix_covers_the_ledgers_own_accounts():

@@ -574,8 +574,7 @@ def test_an_image_from_before_version_4_keeps_the_open_holds_of_dropped_blocks()
 
 
 def test_a_command_releases_a_limited_number_of_holds(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("ledger", "tables.ledger_tables"):
-        monkeypatch.setattr(f"raftpay.ledger.{module}.EXPIRIES_PER_COMMAND_MAX", 3)
+    monkeypatch.setattr("raftpay.ledger.tables.ledger_tables.EXPIRIES_PER_COMMAND_MAX", 3)
     pair, left = Pair(), []
     pair.send(*(Transfer(f"h{number}", "a", "b", 1, flags=PENDING, timeout_s=1) for number in range(7)))
 

@@ -1,9 +1,12 @@
 """The records that one `pay` writes. Later releases look them up, so add to these lists, and change nothing in them."""
 
-from raftpay.ledger import AccountQuery, CreateTransfers, Transfer
+from msgspec.msgpack import encode
+
+from raftpay.ledger import AccountQuery, Transfer
 from raftpay.payment_files.register import FILES
 from raftpay.protocol import Operations
 from raftpay.server.writes.account_scope import USED_BY_BATCH, scope_violation
+from raftpay.server.writes.requests import check_create_transfers
 from tests.payment_files.back_office import HEADER, new_run
 
 CREATE = Operations.create_transfers
@@ -50,6 +53,6 @@ def test_a_limited_token_cannot_take_the_id_of_a_payment_or_record(office):
     assert {each.partition(":")[0] for each in ids} == {"again", "ids", "name", "done"}
 
     for taken in ids:
-        request = CreateTransfers([Transfer(taken, "shop:a", "shop:b", 1)])
+        request = check_create_transfers(encode([Transfer(taken, "shop:a", "shop:b", 1)]))
         violation = scope_violation(CREATE, USED_BY_BATCH[CREATE], request, "shop:")
         assert "are those of `raftpay pay`" in violation, taken

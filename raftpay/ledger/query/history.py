@@ -18,19 +18,16 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain, islice
-from operator import attrgetter
 from typing import Final
 
 from msgspec import structs
 
 from raftpay.errors import StorageError
-from raftpay.ledger.audit import audit_id
 from raftpay.ledger.flags import NOTE, PENDING, REVERSAL, VOID
 from raftpay.ledger.query.recent_history import RecentHistory, search
 from raftpay.ledger.query.refund_reader import RefundReader
 from raftpay.ledger.results import Refusal
 from raftpay.ledger.row import LedgerRow, RowBlock
-from raftpay.ledger.rules.transactions import ids_named_by as ids_named_by_transaction
 from raftpay.ledger.sealed_history import (
     AccountRow,
     AccountRows,
@@ -48,20 +45,13 @@ from raftpay.ledger.tables.holds import status_after
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.reversed_amounts import LEVELS_MAX
 from raftpay.ledger.types import (
-    AuditEvent,
-    Command,
     CreateTransactions,
     CreateTransfers,
-    ReplaySteps,
-    SpendId,
     Transfer,
 )
 
 # A query reads at most this many rows at once. That bounds its memory, as each row may have 8 KiB of metadata.
 ROWS_PER_SLICE: Final = 256
-
-_id_of: Final = attrgetter("id")
-_target_id_of: Final = attrgetter("target_id")
 
 
 class EmptySealedHistory:
@@ -311,48 +301,6 @@ class RowHistory:
         totals = yield from self.targeting(rows, end=end)
         self._kept_totals = {row: totals.get(row) for row in rows}
         self._kept_end = end
-
-    def is_target_in_memory(self, target_id: str) -> bool:
-        """Return whether a transfer that targets `target_id` can be applied without reading the target from disk.
-
-        That is so if the target's newest row is in memory. The exception is a hold that has ended and whose block has
-        left memory, because it may have been continued in rows that are only on disk.
-        """
-        transfers = self._tables.transfers
-        # `newest` has the last row of each adjusted or partly captured hold, while that row is in memory.
-        row = transfers.newest.get(target_id)
-        if row is None and (row := transfers.rows.get(target_id)) is None:
-            return False
-        return row >= transfers.firsts[0] or self._tables.pendings.is_open(transfers.ledger_row(row).link)
-
-    def ids_named_by(self, command: Command) -> NamedIds:
-        """Return the ids in the command that `old_rows` must look for on disk.
-
-        The result is the union of what each request would name in a command of its own. The compiled counterpart,
-        `ids_to_prefetch`, returns a subset of these ids.
-        """
-        events = transfers_in(command.requests)
-        targets = [id_ for id_ in map(_target_id_of, events) if id_ and not self.is_target_in_memory(id_)]
-        # A ReplaySteps request contains other requests. All their targets count, even those that are in memory.
-        steps = [step for request in command.requests if isinstance(request, ReplaySteps) for step in request.steps]
-        replayed = [step.request for step in steps]
-        replayed_events = transfers_in(replayed)
-        events += replayed_events
-        targets += map(_target_id_of, replayed_events)
-
-        ids = [*map(_id_of, events), *targets]
-        reversed_transactions: list[str] = []
-        for request in (*command.requests, *replayed):
-            if isinstance(request, SpendId):
-                ids.append(request.id)
-            elif isinstance(request, CreateTransactions):
-                for transaction in request.events:
-                    ids += ids_named_by_transaction(transaction)
-                    if transaction.reverses:
-                        reversed_transactions.append(transaction.reverses)
-        ids += [audit_id(step.time) for step in steps if isinstance(step.request, AuditEvent)]
-        reversed_transfers = [event.target_id for event in events if event.flags & REVERSAL]
-        return list(filter(None, ids)), reversed_transfers, reversed_transactions
 
     # Lookups by transfer id.
 

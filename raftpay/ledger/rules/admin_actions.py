@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from raftpay.ledger.audit import audit_id, subject_metadata, subject_of
 from raftpay.ledger.days import PERIOD_SETTINGS
+from raftpay.ledger.events import Event
 from raftpay.ledger.fields import decode_metadata, encode_metadata, is_amount, is_valid_metadata
 from raftpay.ledger.flags import FROZEN, LIMITS_DEBITS, OPENED_CLOSED
 from raftpay.ledger.internal_accounts import NO_CURRENCY
@@ -35,7 +36,6 @@ from raftpay.ledger.types import (
     Operate,
     OperatorAction,
     SetSetting,
-    Transfer,
     UpdateAccount,
 )
 
@@ -206,27 +206,13 @@ def record_audit_event(tables: LedgerTables, request: AuditEvent, time: int, ver
     row with the current time would block importing older events.
     """
     accounts = tables.accounts
-    transfers = tables.transfers
     # Like the transfer, the audit log's accounts take the latest existing time, so that they block no import.
     opened_at = accounts.created_at[-1] if accounts else 0
     for account_id in (AUDIT_ACCOUNT, _AUDIT_CREDIT_ACCOUNT):
         if account_id not in accounts.rows:
-            tables.open_account(Account(id=account_id, currency=NO_CURRENCY, flags=OPENED_CLOSED), opened_at)
-    line = f"{request.by} {request.what}"
+            account = Event()
+            account.load_account(Account(id=account_id, currency=NO_CURRENCY, flags=OPENED_CLOSED))
+            tables.open_account(account, opened_at)
     subject = subject_metadata(subject_of(request)) if version >= AUDIT_SUBJECTS_VERSION else None
-    entry = Transfer(
-        id=audit_id(time),
-        debit_account=AUDIT_ACCOUNT,
-        credit_account=_AUDIT_CREDIT_ACCOUNT,
-        amount=0,
-        reference=line,
-        metadata=subject,
-    )
-    tables.enter(
-        entry,
-        debit=accounts.rows[AUDIT_ACCOUNT],
-        credit=accounts.rows[_AUDIT_CREDIT_ACCOUNT],
-        amount=0,
-        timestamp=max(transfers.last_timestamp, transfers.last_expiry_at),
-        code=0,
-    )
+    debit, credit = accounts.rows[AUDIT_ACCOUNT], accounts.rows[_AUDIT_CREDIT_ACCOUNT]
+    tables.enter_audit_event(audit_id(time), debit, credit, f"{request.by} {request.what}", encode_metadata(subject))

@@ -12,11 +12,12 @@ transfers.py) decides what each event does. This module returns CreateTransferRe
 the members that it uses have the same numbers in CreateAccountResult.
 """
 
-from collections.abc import Sequence
-from typing import Final, Protocol, TypeVar
+from typing import Final
 
+from raftpay.ledger.events import Event
 from raftpay.ledger.flags import LINKED
-from raftpay.ledger.results import CREATED, CreateAccountResult, CreateTransferResult, Result
+from raftpay.ledger.results import CreateAccountResult, CreateTransferResult, Result
+from raftpay.ledger.rules.readers import EventReader
 from raftpay.ledger.types import TIME_MAX
 
 LINKED_EVENT_FAILED: Final = CreateTransferResult.LINKED_EVENT_FAILED
@@ -26,148 +27,130 @@ LINKED_EVENT_CHAIN_OPEN: Final = CreateTransferResult.LINKED_EVENT_CHAIN_OPEN
 for _number in range(CreateTransferResult.RESERVED_FLAG):
     assert CreateAccountResult(_number).name == CreateTransferResult(_number).name
 
-# What a rollback restores: the length of a table, and the timestamp of the last transfer.
-Savepoint = tuple[int, int]
 
-
-class BatchEvent(Protocol):
-    @property
-    def flags(self) -> int: ...
-    @property
-    def timestamp(self) -> int: ...
-
-
-EventT = TypeVar("EventT", bound=BatchEvent)
-EventIn = TypeVar("EventIn", bound=BatchEvent, contravariant=True)
-
-
-class EventCreator(Protocol[EventIn]):
+class EventCreator:
     """Validates and applies one kind of event, either accounts or transfers."""
 
-    @property
-    def imported_flag(self) -> int:
-        """The flag that marks an event of this kind as imported."""
+    def __init__(self, imported_flag: int, created: Result) -> None:
+        # The flag that marks an event of this kind as imported, and the result of one that has been applied.
+        self.imported_flag = imported_flag
+        self.created = created
 
-    def create(self, event: EventIn, time: int) -> Result:
+    def create(self, event: Event, time: int) -> Result:
         """Apply the event, or return the reason for refusing it.
 
         A refusal changes no account and adds no row. But it may record that the ledger now needs a newer command
         version (`LedgerTables.use_cards`).
         """
+        raise NotImplementedError
 
-    def compare_with_existing(self, event: EventIn) -> Result | None:
+    def compare_with_existing(self, event: Event) -> Result | None:
         """Return EXISTS or an EXISTS_WITH_DIFFERENT_... result if the event's id is taken, or None if it is new."""
+        raise NotImplementedError
 
-    def savepoint(self) -> Savepoint:
-        """Return the present state, for `roll_back_to`."""
+    def set_savepoint(self) -> None:
+        """Remember the present state, for `roll_back`."""
+        raise NotImplementedError
 
-    def roll_back_to(self, savepoint: Savepoint) -> None:
-        """Undo the changes that `create` has made to accounts and rows since the savepoint."""
+    def roll_back(self) -> None:
+        """Undo the changes that `create` has made to accounts and rows since the last savepoint."""
+        raise NotImplementedError
 
-    def record_refusal(self, event: EventIn, result: Result) -> None:
+    def record_refusal(self, event: Event, result: Result) -> None:
         """Record the refusal if this result means that the id can never be used again. Rollbacks keep the record."""
+        raise NotImplementedError
 
 
-def create_batch(creator: EventCreator[EventT], events: Sequence[EventT], time: int) -> list[int]:
-    """Try all events in order, giving event i the timestamp time + i. Return one result number per event."""
-    is_import = bool(events) and bool(events[0].flags & creator.imported_flag)
-    return create_events(creator, events, time, is_import=is_import)
+class BatchApplier:
+    """Applies one batch after another. A batch is the reader's events at the positions [first, end)."""
 
+    def __init__(self, creator: EventCreator, reader: EventReader) -> None:
+        self._creator = creator
+        self._reader = reader
 
-def create_events(creator: EventCreator[EventT], events: Sequence[EventT], time: int, *, is_import: bool) -> list[int]:
-    """Apply or refuse each event, and return the result numbers.
+    def create_all(self, first: int, end: int, time: int) -> list[int]:
+        """Try all events in order, giving event i the timestamp time + i. Return one result number per event."""
+        creator = self._creator
+        self._first = first
+        self._time = time
+        self._is_import = first < end and self._reader.at(first).flags & creator.imported_flag != 0
+        self._results = [0] * (end - first)  # This is the number of CREATED.
+        position = first
+        while position < end:
+            event = self._reader.at(position)
+            if event.flags & LINKED:
+                chain_end = self._chain_end(position, end)
+                self._create_chain(position, chain_end)
+                position = chain_end
+                continue
+            result = self._create(event, position)
+            if result is not creator.created:
+                creator.record_refusal(event, result)
+                self._answer(position, position + 1, result)
+            position += 1
+        return self._results
 
-    `events` may be just part of a batch, but must not split a linked chain. `is_import` says whether the first event of
-    the whole batch is imported.
-    """
-    results: list[int] = []
-    position = 0
-    end = len(events)
-    while position < end:
-        event = events[position]
-        if event.flags & LINKED:
-            chain = events[position : chain_end(events, position)]
-            results.extend(_create_chain(creator, chain, time + position, is_import=is_import))
-            position += len(chain)
-            continue
-        result = _create(creator, event, time + position, is_import=is_import)
-        if result != CREATED:
-            creator.record_refusal(event, result)
-        results.append(int(result))
-        position += 1
-    return results
+    def _chain_end(self, first: int, end: int) -> int:
+        """Return the position after the linked chain that starts at `first`, or the batch's `end` if it never ends."""
+        for position in range(first, end):
+            if not self._reader.source.flags_of(position) & LINKED:
+                return position + 1
+        return end
 
+    def _create(self, event: Event, position: int) -> Result:
+        refusal = self._import_refusal(event, position)
+        return self._creator.create(event, self._time + position - self._first) if refusal is None else refusal
 
-def chain_end(events: Sequence[EventT], first: int) -> int:
-    """Return the index after the linked chain that starts at `first`, or the batch's length if it never ends."""
-    for position in range(first, len(events)):
-        if not events[position].flags & LINKED:
-            return position + 1
-    return len(events)
+    def _import_refusal(self, event: Event, position: int) -> Result | None:
+        """Return why the event's IMPORTED flag or timestamp is wrong, or None if both are right."""
+        if not event.flags & self._creator.imported_flag:
+            if self._is_import:
+                return CreateTransferResult.IMPORTED_EVENT_EXPECTED
+            return CreateTransferResult.TIMESTAMP_MUST_BE_ZERO if event.timestamp else None
+        if not self._is_import:
+            return CreateTransferResult.IMPORTED_EVENT_NOT_EXPECTED
+        if not 0 < event.timestamp <= TIME_MAX:
+            return CreateTransferResult.IMPORTED_EVENT_TIMESTAMP_OUT_OF_RANGE
+        if event.timestamp >= self._time + position - self._first:
+            return CreateTransferResult.IMPORTED_EVENT_TIMESTAMP_MUST_NOT_ADVANCE
+        return None
 
-
-def _create(creator: EventCreator[EventT], event: EventT, time: int, *, is_import: bool) -> Result:
-    if is_import or event.timestamp or event.flags & creator.imported_flag:
-        refusal = _import_refusal(creator, event, time, is_import=is_import)
-        if refusal is not None:
-            return refusal
-    return creator.create(event, time)
-
-
-def _import_refusal(creator: EventCreator[EventT], event: EventT, time: int, *, is_import: bool) -> Result | None:
-    """Return why the event's IMPORTED flag or timestamp is wrong, or None if both are right."""
-    timestamp = event.timestamp
-    if not event.flags & creator.imported_flag:
-        if is_import:
-            return CreateTransferResult.IMPORTED_EVENT_EXPECTED
-        return CreateTransferResult.TIMESTAMP_MUST_BE_ZERO if timestamp else None
-    if not is_import:
-        return CreateTransferResult.IMPORTED_EVENT_NOT_EXPECTED
-    if not 0 < timestamp <= TIME_MAX:
-        return CreateTransferResult.IMPORTED_EVENT_TIMESTAMP_OUT_OF_RANGE
-    if timestamp >= time:
-        return CreateTransferResult.IMPORTED_EVENT_TIMESTAMP_MUST_NOT_ADVANCE
-    return None
-
-
-def _create_chain(creator: EventCreator[EventT], chain: Sequence[EventT], time: int, *, is_import: bool) -> list[int]:
-    """Apply a whole linked chain or none of it. A chain whose last event is still flagged LINKED is refused."""
-    is_unterminated = bool(chain[-1].flags & LINKED)
-    if not is_unterminated:
-        retry_result = _result_of_retry(creator, chain, time, is_import=is_import)
+    def _create_chain(self, first: int, end: int) -> None:
+        """Apply a whole linked chain or none of it. A chain whose last event is still flagged LINKED is refused."""
+        creator = self._creator
+        is_unterminated = self._reader.source.flags_of(end - 1) & LINKED != 0
+        retry_result = None if is_unterminated else self._result_of_retry(first, end)
         if retry_result is not None:
-            return [int(retry_result)] * len(chain)
-    savepoint = creator.savepoint()
-    for position, event in enumerate(chain):
-        if is_unterminated and position == len(chain) - 1:
-            result: Result = LINKED_EVENT_CHAIN_OPEN
-        else:
-            result = _create(creator, event, time + position, is_import=is_import)
-        if result != CREATED:
-            creator.roll_back_to(savepoint)
-            creator.record_refusal(event, result)
-            return _results_of_failed_chain(chain, position, result)
-    return [int(CREATED)] * len(chain)
+            self._answer(first, end, retry_result)
+            return
+        creator.set_savepoint()
+        for position in range(first, end):
+            event = self._reader.at(position)
+            is_open_end = is_unterminated and position == end - 1
+            result = LINKED_EVENT_CHAIN_OPEN if is_open_end else self._create(event, position)
+            if result is not creator.created:
+                creator.roll_back()
+                creator.record_refusal(event, result)
+                self._answer(first, end, LINKED_EVENT_FAILED)
+                if is_unterminated:
+                    self._answer(end - 1, end, LINKED_EVENT_CHAIN_OPEN)
+                self._answer(position, position + 1, result)
+                return
 
+    def _result_of_retry(self, first: int, end: int) -> Result | None:
+        """Return EXISTS if every event of the chain already exists, which means that it is a retry, or else None."""
+        result = None
+        for position in range(first, end):
+            event = self._reader.at(position)
+            if self._import_refusal(event, position) is not None:
+                return None
+            result = self._creator.compare_with_existing(event)
+            if result is None or not result.is_ok:
+                return None
+        return result
 
-def _results_of_failed_chain(chain: Sequence[EventT], failed_position: int, refusal: Result) -> list[int]:
-    """Return a result number for each event of a chain whose event at `failed_position` got `refusal`."""
-    results = [int(LINKED_EVENT_FAILED)] * len(chain)
-    if chain[-1].flags & LINKED:
-        results[-1] = int(LINKED_EVENT_CHAIN_OPEN)
-    results[failed_position] = int(refusal)
-    return results
-
-
-def _result_of_retry(
-    creator: EventCreator[EventT], chain: Sequence[EventT], time: int, *, is_import: bool
-) -> Result | None:
-    """Return EXISTS if every event of the chain already exists, which means that it is a retry. Else return None."""
-    result = None
-    for position, event in enumerate(chain):
-        if _import_refusal(creator, event, time + position, is_import=is_import) is not None:
-            return None
-        result = creator.compare_with_existing(event)
-        if result is None or not result.is_ok:
-            return None
-    return result
+    def _answer(self, first: int, end: int, result: Result) -> None:
+        """Give this result to the events [first, end)."""
+        number = int(result)
+        for position in range(first, end):
+            self._results[position - self._first] = number

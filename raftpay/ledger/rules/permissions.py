@@ -3,7 +3,7 @@ whose token is restricted to the accounts with a given id prefix.
 
 Since command version 4 the ledger makes these checks itself, so that no other write can come between a check and its
 write. Checks that need no stored transfer, such as whose account is debited, are made by the leader before it logs a
-request (server/writes/account_scope.py).
+request (server/writes/transfer_scope.py).
 
 1. Only the caller who placed a MAKER_ONLY hold may end it. Once that caller's access is revoked, others may void it.
 2. A limited caller may end a hold on its own account only if a caller with the same prefix placed the hold.
@@ -19,13 +19,12 @@ To *end* a hold is to post or void it. `access` is the access list, which maps e
 """
 
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Final
 
 from raftpay.ledger.flags import CLOSING, MAKER_ONLY, REVERSAL, VOID
 from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
-from raftpay.ledger.records import TransferRecord
 from raftpay.ledger.results import CreateTransferResult
-from raftpay.ledger.row import LedgerRow
+from raftpay.ledger.row_cells import Row
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.types import Access
 
@@ -46,16 +45,6 @@ MASKED_RESULTS: Final[dict[int, CreateTransferResult]] = {
 }
 
 
-class TargetTransfer(NamedTuple):
-    """The fields that `may_target` reads from the transfer to be posted, voided or reversed."""
-
-    flags: int
-    # The name of the caller who made it, or "" if it is from before command version 4.
-    by: str
-    debit_account: str
-    credit_account: str
-
-
 def is_in_prefix(account_id: str, prefix: str) -> bool:
     """Return whether the account's id starts with the prefix. The audit log's accounts belong to no prefix."""
     return account_id.startswith(prefix) and not account_id.startswith(SYSTEM_PREFIX)
@@ -67,32 +56,38 @@ def prefix_of(caller: str, access: Mapping[str, Access]) -> str:
     return "" if entry is None else entry.accounts
 
 
-def is_visible(tables: LedgerTables, row: LedgerRow) -> bool:
-    """Return whether the caller of the current request may see at least one of the row's two accounts."""
-    prefix = tables.prefix  # This is "" if the caller is not limited.
-    ids = tables.accounts.ids
-    return not prefix or is_in_prefix(ids[row.debit], prefix) or is_in_prefix(ids[row.credit], prefix)
+def owns(tables: LedgerTables, prefix: str, account: int) -> bool:
+    """Return whether a caller with this prefix, or with "" for none, may use the account that has this number."""
+    return not prefix or is_in_prefix(tables.accounts.ids.text(account), prefix)
 
 
-def may_target(access: Mapping[str, Access], caller: str, flags: int, target: TargetTransfer | TransferRecord) -> bool:
-    """Return whether the caller may post, void, adjust or reverse `target` with a transfer that has these flags."""
-    if target.flags & MAKER_ONLY and target.by != caller:
-        maker = access.get(target.by)
+def is_visible(tables: LedgerTables, debit: int, credit: int) -> bool:
+    """Return whether the caller of the current request may see a row between these accounts."""
+    return owns(tables, tables.prefix, debit) or owns(tables, tables.prefix, credit)
+
+
+def may_target(tables: LedgerTables, caller: str, flags: int, target: Row) -> bool:
+    """Return whether the caller may post, void, adjust or reverse `target` with a transfer that has these flags.
+
+    Only the target's flags, caller and accounts are read.
+    """
+    access = tables.access
+    if target.flags & MAKER_ONLY and target.caller != caller:
+        maker = access.get(target.caller)
         # A revoked name stays in the access list, with an empty role.
         is_maker_revoked = maker is not None and not maker.role
         if not (is_maker_revoked and flags & VOID):
             return False  # Rule 1.
-    prefix = prefix_of(caller, access)
+    prefix = prefix_of(caller, access) if access else ""
     if not prefix:
         return True
-    is_payee = is_in_prefix(target.credit_account, prefix)
     if flags & REVERSAL:
-        return is_payee  # Rule 4.
-    is_payer = is_in_prefix(target.debit_account, prefix)
-    is_maker_unknown = not target.by
+        return owns(tables, prefix, target.credit)  # Rule 4.
+    is_payer = owns(tables, prefix, target.debit)
+    is_maker_unknown = not target.caller
     if is_maker_unknown:
         return is_payer  # Rule 5.
     if is_payer:
-        return prefix_of(target.by, access) == prefix  # Rule 2.
+        return prefix_of(target.caller, access) == prefix  # Rule 2.
     may_capture = "capture" not in access[caller].withheld
-    return is_payee and may_capture and not target.flags & CLOSING  # Rule 3.
+    return may_capture and owns(tables, prefix, target.credit) and not target.flags & CLOSING  # Rule 3.

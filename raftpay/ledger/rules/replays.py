@@ -25,8 +25,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftpay.ledger.audit import audit_id
-from raftpay.ledger.days import DAY_MAX, PERIOD_SETTINGS, date_of, day_number
-from raftpay.ledger.fields import decode_metadata, encode_metadata, is_id
+from raftpay.ledger.days import DAY_MAX, PERIOD_SETTINGS, day_number
+from raftpay.ledger.events import DecodedAccounts, DecodedCommand, Event, Events, TransactionEvent
+from raftpay.ledger.fields import decode_metadata, is_id
 from raftpay.ledger.flags import (
     ADJUST,
     BALANCING,
@@ -39,14 +40,14 @@ from raftpay.ledger.flags import (
     REVERSAL,
     VOID,
 )
-from raftpay.ledger.results import CREATED, CreateAccountResult, CreateTransferResult
-from raftpay.ledger.row import LedgerRow
+from raftpay.ledger.results import CREATED, CreateTransferResult, Result
+from raftpay.ledger.row_cells import Row
 from raftpay.ledger.rules.accounts import AccountOpener
 from raftpay.ledger.rules.admin_actions import apply_audit_event, operate, record_audit_event, update_account
-from raftpay.ledger.rules.batches import EventCreator, EventT
+from raftpay.ledger.rules.batches import EventCreator
+from raftpay.ledger.rules.readers import AccountReader, EventReader, TransferReader
 from raftpay.ledger.rules.transactions import TransactionCreator
 from raftpay.ledger.rules.transfers import TransferCreator
-from raftpay.ledger.tables.holds import expiry_of
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.settings import note_redated
 from raftpay.ledger.types import (
@@ -172,6 +173,7 @@ class _Replayer:
         self._accounts = _AccountReplayer(tables)
         self._transfers = _TransferReplayer(tables)
         self._transfers.version = version
+        self._reader = TransferReader(tables)
         self._transactions = _TransactionReplayer(tables, self._transfers)
 
     def apply(self, step: Step, time: int) -> int:
@@ -200,7 +202,7 @@ class _Replayer:
         target_ids = [event.target_id for event in step.transfers if event.target_id]
         for target_id in dict.fromkeys(target_ids):
             hold = self._open_hold_with_timeout(target_id)
-            if hold is not None and expiry_of(hold) <= end_time:
+            if hold is not None and hold.expiry() <= end_time:
                 self._tables.expire(hold, time)
 
     def _repeat_expiries(self, step: Step, time: int) -> None:
@@ -221,7 +223,7 @@ class _Replayer:
             if stored is not None and not stored.value_date:
                 note_redated(self._tables.settings, stored, day_number(event.value_date))
 
-    def _open_hold_with_timeout(self, id_: str) -> LedgerRow | None:
+    def _open_hold_with_timeout(self, id_: str) -> Row | None:
         """Return the newest row of the hold with this id, or None unless it is an open hold that has a timeout."""
         hold = self._tables.transfers.target(id_)
         if hold is None or not hold.flags & PENDING or not hold.timeout_s:
@@ -235,16 +237,18 @@ class _Replayer:
         request = step.request
         match request:
             case CreateAccounts():
-                return _create_chain(self._accounts, request.events, time)
+                return _create_chain(self._accounts, AccountReader(tables), DecodedAccounts(request.events), time)
             case CreateTransfers():
-                return _create_chain(self._transfers, request.events, time)
+                return _create_chain(self._transfers, self._reader, DecodedCommand(request), time)
             case CreateTransactions():
                 (event,) = request.events
-                if any(self._transfers.is_reversal_losing_its_date(leg, time) for leg in event.legs):
+                self._reader.begin(DecodedCommand(request))
+                legs = map(self._reader.at, range(len(event.legs)))
+                if any(self._transfers.is_reversal_losing_its_date(leg, time) for leg in legs):
                     # All legs must count on the same day, so they all count today (rule 8).
                     self._transfers.original_day = _NO_DAY
                     event = replace(event, legs=[replace(leg, value_date=None) for leg in event.legs])
-                return self._transactions.create_again(event, time)
+                return self._transactions.create_again(event, self._reader, time)
             case Operate():
                 return operate(tables, request, step.time)
             case UpdateAccount():
@@ -265,24 +269,30 @@ class _Replayer:
         return CREATED
 
 
-def _create_chain(creator: EventCreator[EventT], events: Sequence[EventT], time: int) -> int:
+def _create_chain(creator: EventCreator, reader: EventReader, events: Events, time: int) -> int:
     """Apply all the events or none. Return CREATED, or else the first other result. No id is spent (rule 1)."""
-    savepoint = creator.savepoint()
-    for event_time, event in enumerate(events, start=time):
-        result = creator.create(event, event_time)
+    reader.begin(events)
+    creator.set_savepoint()
+    for position in range(events.count):
+        result = creator.create(reader.at(position), time + position)
         if result != CREATED:
-            creator.roll_back_to(savepoint)
+            creator.roll_back()
             return result
     return CREATED
+
+
+def _set_value_date(event: Event, day: int) -> None:
+    event.value_date = day
+    event.has_value_date = day != _NO_DAY
 
 
 class _AccountReplayer(AccountOpener):
     """Opens lost accounts again in a replay."""
 
-    def create(self, event: Account, time: int) -> CreateAccountResult:
+    def create(self, event: Event, time: int) -> Result:
         can_keep_timestamp = event.timestamp < time and not self._is_too_old(event)
         if not can_keep_timestamp:
-            event = replace(event, timestamp=time)  # Rule 4.
+            event.timestamp = time  # Rule 4.
         return super().create(event, time)
 
 
@@ -292,13 +302,15 @@ class _TransferReplayer(TransferCreator):
     `original_day` is the day on which the transfers were originally booked, or _NO_DAY if they are to count today.
     """
 
-    original_day = _NO_DAY
-    # A replayed refund has an explicit amount even if its sender used TAKE_REST. Marking it as partial would make the
-    # sender's retry with TAKE_REST fail to match it.
-    marks_partial_refunds = False
+    def __init__(self, tables: LedgerTables) -> None:
+        super().__init__(tables)
+        self.original_day = _NO_DAY
+        # A replayed refund has an explicit amount even if its sender used TAKE_REST. Marking it as partial would make
+        # the sender's retry with TAKE_REST fail to match it.
+        self.marks_partial_refunds = False
 
-    def create(self, event: Transfer, time: int) -> CreateTransferResult:
-        event = self._with_replay_dates(event, time)
+    def create(self, event: Event, time: int) -> CreateTransferResult:
+        self._set_replay_dates(event, time)
         result = super().create(event, time)
         if result in (
             CreateTransferResult.EXCEEDS_PENDING_TRANSFER_AMOUNT,
@@ -314,15 +326,15 @@ class _TransferReplayer(TransferCreator):
         if result is CreateTransferResult.PENDING_TRANSFER_EXPIRED:
             return self._create_without_hold(event, time)  # Rule 3.
         if result is CREATED and event.flags & BALANCING:
-            moved_amount = self._transfers.open.amounts[-1]  # The last row is this transfer's.
+            moved_amount = self._tables.transfers.open.amounts[-1]  # The last row is this transfer's.
             if moved_amount != event.amount:  # Rule 2.
                 if event.flags & BALANCING_DEBIT:
                     return CreateTransferResult.EXCEEDS_CREDITS
                 return CreateTransferResult.EXCEEDS_DEBITS
         return result
 
-    def _with_replay_dates(self, event: Transfer, time: int) -> Transfer:
-        """Return the transfer with the timestamp and the value date that rules 4, 7 and 8 give it."""
+    def _set_replay_dates(self, event: Event, time: int) -> None:
+        """Give the transfer the timestamp and the value date that rules 4, 7 and 8 give it."""
         calendar = self._tables.calendar
         if not event.flags & IMPORTED:
             value_day = self.original_day
@@ -330,67 +342,74 @@ class _TransferReplayer(TransferCreator):
             value_day = _NO_DAY  # It is booked on its original day, so it needs no value date.
         else:
             value_day = calendar.day_of(event.timestamp)
-            event = replace(event, timestamp=time)
+            event.timestamp = time
         today = min(DAY_MAX, calendar.day_of(time))
-        if event.value_date is None and _NO_DAY < value_day < today:
-            event = replace(event, value_date=date_of(value_day))
+        if not event.has_value_date and _NO_DAY < value_day < today:
+            _set_value_date(event, value_day)
         if self._check_value_date(event, time) is not CREATED:
-            event = replace(event, value_date=None)
-        return event
+            _set_value_date(event, _NO_DAY)
 
-    def is_reversal_losing_its_date(self, event: Transfer, time: int) -> bool:
-        """Return whether this is a reversal whose original value date would now be refused."""
+    def is_reversal_losing_its_date(self, event: Event, time: int) -> bool:
+        """Return whether this is a reversal whose original value date would now be refused. This changes `event`."""
         if self.version < NET_REFUNDS_VERSION or not event.flags & REVERSAL:
             return False
-        if event.value_date is None and _NO_DAY < self.original_day < DAY_MAX:
-            event = replace(event, value_date=date_of(self.original_day))
+        if not event.has_value_date and _NO_DAY < self.original_day < DAY_MAX:
+            _set_value_date(event, self.original_day)
         return self._check_value_date(event, time) is not CREATED
 
-    def _can_keep_timestamp(self, event: Transfer, time: int) -> bool:
+    def _can_keep_timestamp(self, event: Event, time: int) -> bool:
         """Return whether an imported transfer is still later than its accounts and than every row of the ledger."""
-        rows = map(self._accounts.rows.get, (event.debit_account, event.credit_account))
-        opened_at = max((self._accounts.created_at[row] for row in rows if row is not None), default=0)
+        created_at = self._tables.accounts.created_at
+        opened_at = max((created_at[account] for account in (event.debit, event.credit) if account >= 0), default=0)
         return opened_at < event.timestamp < time and not super()._is_too_old(event)
 
-    def _is_too_old(self, event: Transfer) -> bool:
+    def _is_too_old(self, event: Event) -> bool:
         """Accept every import. A transfer that was too old has been given the current time (rule 4).
 
         The usual check would still refuse it if a hold has expired at that same time.
         """
         return False
 
-    def _mask_result(self, event: Transfer, result: CreateTransferResult) -> CreateTransferResult:
+    def _mask_result(self, event: Event, result: CreateTransferResult) -> CreateTransferResult:
         """Return the true result, because a replay reports to the operator and not to the original caller."""
         return result
 
-    def _create_without_hold(self, event: Transfer, time: int) -> CreateTransferResult:
+    def _create_without_hold(self, event: Event, time: int) -> CreateTransferResult:
         """Store a post, void or ADJUST whose hold has expired as a plain transfer (rule 3)."""
-        plain = replace(event, flags=event.flags & ~(POST | VOID | KEEP_REST | ADJUST), target_id="", timeout_s=0)
         hold = self._find_target(event)
         assert hold is not None, "it has expired"
-        if event.flags & POST:
-            return super().create(plain, time)
+        is_post = event.flags & POST
+        event.flags &= ~(POST | VOID | KEEP_REST | ADJUST)
+        event.target_id, event.timeout_s = "", 0
+        if is_post:
+            return super().create(event, time)
         # Store the void or ADJUST as a transfer of 0. Skip the checks, which would refuse a frozen or closed account.
-        self._tables.enter(plain, debit=hold.debit, credit=hold.credit, amount=0, timestamp=time, code=event.code)
+        row = self._draft(event, time, amount=0)
+        row.debit, row.credit, row.timestamp = hold.debit, hold.credit, time
+        self._tables.enter(row, None)
         return CREATED
 
 
 class _TransactionReplayer(TransactionCreator):
-    def create_again(self, event: Transaction, time: int) -> int:
+    def create_again(self, transaction: Transaction, legs: TransferReader, time: int) -> int:
         """Apply a lost transaction again, and return its result number.
 
         Unlike an ordinary reversal, a replayed one lists its legs. So those legs are applied, and `reverses` is only
         stored in the transaction's note.
         """
         tables = self._tables
-        transfers = self._transfers
-        if transfers.find(event.id) is not None:
+        if tables.transfers.find(transaction.id) is not None:
             return CreateTransferResult.EXISTS
-        if event.id in tables.failed_ids:
+        if transaction.id in tables.failed_ids:
             return CreateTransferResult.ID_ALREADY_FAILED
-        first_row = len(transfers)
-        failure = self._apply_atomically(replace(event, reverses=""), time)
+        command = DecodedCommand(CreateTransactions([replace(transaction, reverses="")]))
+        event = TransactionEvent()
+        command.load_transaction(0, event)
+        legs.begin(command)
+        first_row = len(tables.transfers)
+        failure = self._apply_atomically(event, legs, time)
         if failure is not None:
             return failure.result
-        self._add_note(event, transfers.ledger_row(first_row), encode_metadata(event.metadata))
+        event.reverses = transaction.reverses
+        self._add_note(event, first_row, event.metadata)
         return CREATED

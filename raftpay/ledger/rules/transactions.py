@@ -2,7 +2,7 @@
 
 The legs are applied like a linked chain, by the rules of transfers.py but with one timestamp. They are followed by a
 *note*, a row that moves no money and has the transaction's id (system_rows.py). Transactions exist since command
-version 4. native/rules/batches.pxi repeats the common case in compiled code.
+version 4.
 
 1. After a refusal, the transaction's id can never be used again, unless that id was invalid or already taken. The ids
    of the legs stay free.
@@ -12,33 +12,38 @@ version 4. native/rules/batches.pxi repeats the common case in compiled code.
    is the hold's *successor*. It is not a leg, and is not in the receipt.
 
 For example, the transaction `t` with two unnamed legs adds three rows: the transfers `t/0` and `t/1`, and the note `t`.
-`event` is the transaction as it was sent. A row is *hidden* from a caller whose token covers neither of its accounts.
+`event` is the transaction as it was sent, and `legs` reads its legs. A row is *hidden* from a caller whose token covers
+neither of its accounts.
 """
 
-from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
-from msgspec.structs import replace
 
-from raftpay.ledger.fields import decode_metadata, encode_metadata, is_id, is_valid_metadata
+from raftpay.ledger import fields, system_rows
+from raftpay.ledger.events import DecodedCommand, Event, TransactionEvent
+from raftpay.ledger.fields import decode_metadata, encode_metadata, is_valid_metadata
 from raftpay.ledger.flags import IMPORTED, LINKED, NOTE, PENDING, VOID
-from raftpay.ledger.results import CREATED, AccountBalances, CreateTransferResult, MovedLeg, Receipt, Refusal
+from raftpay.ledger.results import CREATED, CreateTransferResult, Receipt, Refusal
 from raftpay.ledger.row import LedgerRow
-from raftpay.ledger.rules.permissions import is_visible
+from raftpay.ledger.row_cells import Row
+from raftpay.ledger.rules import permissions
+from raftpay.ledger.rules.readers import TransferReader
 from raftpay.ledger.rules.transfers import TransferCreator
-from raftpay.ledger.system_rows import (
-    NoteDetails,
-    NoteKind,
-    captured_before,
-    has_successor,
-    hold_id,
-    is_successor,
-    note_details,
-)
+from raftpay.ledger.system_rows import NoteDetails, captured_before, encode_note_details, note_details
 from raftpay.ledger.tables.holds import EXPIRED, VOIDED
 from raftpay.ledger.tables.ledger_tables import LedgerTables
-from raftpay.ledger.types import CONDITIONS_MAX, LEGS_MAX, SETTINGS_VERSION, Condition, Transaction, Transfer
+from raftpay.ledger.types import (
+    CONDITIONS_MAX,
+    LEGS_MAX,
+    SETTINGS_VERSION,
+    Condition,
+    CreateTransactions,
+    Transaction,
+    Transfer,
+)
+from raftpay.native import cells
+from raftpay.native.cells import Packer
 
 _NOT_FOR_LEGS: Final = LINKED | IMPORTED
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -57,126 +62,163 @@ class TransactionCreator:
         self._tables = tables
         self._transfers = tables.transfers
         self._leg_creator = leg_creator
+        # These are used again and again.
+        self._undoing_reader = TransferReader(tables)
+        self._note = Row()
+        self._leg = Row()
+        self._packer = Packer()
 
-    def create(self, event: Transaction, time: int) -> tuple[int, bytes]:
+    def create(self, event: TransactionEvent, legs: TransferReader, time: int) -> tuple[int, bytes]:
         """Apply or refuse the transaction. Return the result and the encoded Receipt.
 
         The receipt is empty for a retry, whether the first attempt was applied or refused (rule 3).
         """
         tables = self._tables
         transfers = self._transfers
-        if not is_id(event.id):
+        if not fields.is_id(event.id):
             return _refused(CreateTransferResult.ID_INVALID)
-        stored = transfers.find(event.id)
+        stored = transfers.read_by_id(cells.key_of(event.id), event.id, self._note)
         if stored is not None:
-            result = self._compare(event, stored)
+            result = self._compare(event, legs, stored)
             if result is CreateTransferResult.EXISTS:
                 return int(result), b""
             return _refused(result)
-        if event.id in tables.failed_ids:
+        if tables.failed_ids and event.id in tables.failed_ids:
             return int(CreateTransferResult.ID_ALREADY_FAILED), b""
-        first_row = len(transfers)
-        failure = self._apply_atomically(event, time)
+        first_row = transfers.end_row()
+        failure = self._apply_atomically(event, legs, time)
         if failure is not None:
             tables.record_failure(event.id, failure.result, failure.place)
             refusal = Refusal(result=int(failure.result), place=failure.place)
             return refusal.result, _encode(refusal.receipt())
-        new_rows = [transfers.ledger_row(row) for row in range(first_row, len(transfers))]
-        legs = [row for row in new_rows if not is_successor(row.flags)]  # Rule 4.
-        metadata = encode_metadata(event.metadata)
+        receipt = self._receipt(first_row)
+        metadata = event.metadata
         target = transfers.find(event.reverses) if event.reverses else None
         if target is not None and not metadata and self._leg_creator.version >= SETTINGS_VERSION:
             metadata = target.metadata  # A reversal inherits metadata, as each of its legs does.
-        self._add_note(event, legs[0], metadata)
-        return int(CREATED), _encode(self._receipt(legs))
+        self._add_note(event, first_row, metadata)
+        return int(CREATED), receipt
 
-    def _apply_atomically(self, event: Transaction, time: int) -> _Failure | None:
+    def _apply_atomically(self, event: TransactionEvent, legs: TransferReader, time: int) -> _Failure | None:
         """Apply all legs and return None, or undo those that were applied and return the failure."""
-        savepoint = self._leg_creator.savepoint()
+        self._leg_creator.set_savepoint()
         # Each row that is added meanwhile stores this id.
         self._tables.transaction_id = event.id
-        failure = self._apply(event, time)
+        failure = self._apply(event, legs, time)
         self._tables.transaction_id = ""
         if failure is not None:
-            self._leg_creator.roll_back_to(savepoint)
+            self._leg_creator.roll_back()
         return failure
 
-    def _apply(self, event: Transaction, time: int) -> _Failure | None:
+    def _apply(self, event: TransactionEvent, legs: TransferReader, time: int) -> _Failure | None:
         """Apply the legs and then check the conditions, up to the first failure."""
-        failure = _check_form(event)
+        failure = _check_form(event, legs)
         if failure is not None:
             return failure
-        legs = event.legs
         if event.reverses:
-            original_rows = self._rows_of(event.reverses)
-            if not original_rows:
-                return _Failure(CreateTransferResult.REVERSED_TRANSACTION_NOT_FOUND)
-            if self._is_partly_captured(original_rows):
-                return _Failure(CreateTransferResult.PENDING_TRANSFER_ALREADY_POSTED)
-            legs = self._undoing_legs(original_rows)
-            if not legs:
-                return _Failure(CreateTransferResult.REVERSED_TRANSFER_NOT_POSTED)
-        for place, leg in enumerate(complete_legs(event.id, legs, event.metadata), start=1):
-            if leg.id == event.id or leg.id in self._tables.failed_ids or self._transfers.find(leg.id) is not None:
-                return _Failure(CreateTransferResult.LEG_ID_TAKEN, place)
-            result = self._leg_creator.create(leg, time)
-            if result is not CREATED:
-                return _Failure(result, place)
-        for place, condition in enumerate(event.conditions, start=1):
+            failure = self._undo(event, time)
+        else:
+            failure = self._apply_legs(event, legs, event.first, event.end, time)
+        if failure is not None:
+            return failure
+        for place, condition in enumerate(event.conditions, 1):
             result = self._check_condition(condition)
             if result is not CREATED:
                 return _Failure(result, place)
         return None
 
+    def _apply_legs(
+        self, event: TransactionEvent, legs: TransferReader, first: int, end: int, time: int
+    ) -> _Failure | None:
+        """Apply the legs [first, end) as they are stored: linked together, and with the transaction's metadata."""
+        for position in range(first, end):
+            leg = legs.at(position)
+            if leg.id == event.id or self._is_taken(leg):
+                return _Failure(CreateTransferResult.LEG_ID_TAKEN, position - first + 1)
+            if position + 1 < end:
+                leg.flags |= LINKED
+            _merge_metadata(leg, event.metadata)
+            result = self._leg_creator.create(leg, time)
+            if result is not CREATED:
+                return _Failure(result, position - first + 1)
+        return None
+
+    def _is_taken(self, leg: Event) -> bool:
+        failed_ids = self._tables.failed_ids
+        if failed_ids and leg.id in failed_ids:
+            return True
+        return self._transfers.read_by_id(leg.key, leg.id, self._leg) is not None
+
     def _check_condition(self, condition: Condition) -> CreateTransferResult:
         accounts = self._tables.accounts
-        account = accounts.rows.get(condition.account_id)
-        if account is None:
+        account = accounts.number_of(cells.key_of(condition.account_id), condition.account_id)
+        if account == cells.NOT_FOUND:
             return CreateTransferResult.CONDITION_ACCOUNT_NOT_FOUND
-        lowest_balance = highest_balance = accounts.credits_posted[account] - accounts.debits_posted[account]
+        lowest_balance = highest_balance = accounts.balance_of(account)
         if condition.with_holds:
-            lowest_balance -= accounts.debits_pending[account]
-            highest_balance += accounts.credits_pending[account]
+            lowest_balance -= accounts.debits_pending_of(account)
+            highest_balance += accounts.credits_pending_of(account)
         is_too_low = condition.balance_min is not None and lowest_balance < condition.balance_min
         is_too_high = condition.balance_max is not None and highest_balance > condition.balance_max
         return CreateTransferResult.CONDITION_NOT_MET if is_too_low or is_too_high else CREATED
 
-    def _add_note(self, event: Transaction, first_leg: LedgerRow, metadata: str) -> None:
-        # Every row names an account, so the note gets the first leg's debit account. Its balances do not change.
-        details = NoteDetails(conditions=tuple(event.conditions), reverses=event.reverses)
-        self._tables.add_note(
-            NoteKind.TRANSACTION,
-            first_leg.debit,
-            details,
-            metadata,
-            transaction_id=event.id,
-            first_leg_row=first_leg.row,
-        )
+    def _add_note(self, event: TransactionEvent, first_row: int, metadata: str) -> None:
+        details = ""
+        if event.conditions or event.reverses:
+            details = encode_note_details(NoteDetails(conditions=tuple(event.conditions), reverses=event.reverses))
+        self._tables.add_transaction_note(event.id, first_row, details, metadata)
 
-    def _receipt(self, legs: Sequence[LedgerRow]) -> Receipt:
-        accounts = self._tables.accounts
-        ids = accounts.ids
-        moved = [
-            MovedLeg(id=leg.id, debit_account=ids[leg.debit], credit_account=ids[leg.credit], amount=leg.amount)
-            for leg in legs
-        ]
+    def _receipt(self, first_row: int) -> bytes:
+        """Encode the `Receipt` (results.py) for the rows from `first_row` on, without making its structs."""
+        accounts, block, packer, leg = self._tables.accounts, self._transfers.open_cells, self._packer, self._leg
+        first, end = first_row - block.first, block.count()
+        leg_count = 0
+        for place in range(first, end):
+            leg_count += not system_rows.is_successor(block.flags(place))  # Rule 4.
+        packer.put_array(6)
+        packer.put_number(self._transfers.last_timestamp)
+        packer.put_array(leg_count)
         # The dict keeps each account once, in the order of the legs.
-        touched_accounts = dict.fromkeys(account for leg in legs for account in (leg.debit, leg.credit))
-        balances = [
-            AccountBalances(
-                account_id=ids[account],
-                debits_pending=accounts.debits_pending[account],
-                debits_posted=accounts.debits_posted[account],
-                credits_pending=accounts.credits_pending[account],
-                credits_posted=accounts.credits_posted[account],
-            )
-            for account in touched_accounts
-        ]
-        return Receipt(timestamp=legs[0].timestamp, legs=tuple(moved), balances=tuple(balances))
+        touched_accounts: dict[int, None] = {}
+        for place in range(first, end):
+            block.read_move(place, leg)
+            if not system_rows.is_successor(leg.flags):
+                packer.put_array(4)  # A MovedLeg.
+                packer.put_cell(block.ids, place)
+                packer.put_cell(accounts.ids, leg.debit)
+                packer.put_cell(accounts.ids, leg.credit)
+                packer.put_number(leg.amount)
+                touched_accounts[leg.debit] = touched_accounts[leg.credit] = None
+        packer.put_array(len(touched_accounts))
+        for account in touched_accounts:
+            packer.put_array(5)  # An AccountBalances.
+            packer.put_cell(accounts.ids, account)
+            packer.put_number(accounts.debits_pending_of(account))
+            packer.put_number(accounts.debits_posted_of(account))
+            packer.put_number(accounts.credits_pending_of(account))
+            packer.put_number(accounts.credits_posted_of(account))
+        # It has no reason for a refusal, and no leg or condition has failed.
+        packer.put_number(0)
+        packer.put_none()
+        packer.put_none()
+        return packer.take()
 
     # Reversing a transaction.
 
-    def _undoing_legs(self, rows: Sequence[LedgerRow]) -> list[Transfer]:
+    def _undo(self, event: TransactionEvent, time: int) -> _Failure | None:
+        """Apply the legs that undo the transaction which `event` reverses, up to the first failure."""
+        original_rows = self._rows_of(event.reverses)
+        if not original_rows:
+            return _Failure(CreateTransferResult.REVERSED_TRANSACTION_NOT_FOUND)
+        if self._is_partly_captured(original_rows):
+            return _Failure(CreateTransferResult.PENDING_TRANSFER_ALREADY_POSTED)
+        transfers = self._undoing_legs(original_rows)
+        if not transfers:
+            return _Failure(CreateTransferResult.REVERSED_TRANSFER_NOT_POSTED)
+        self._undoing_reader.begin(DecodedCommand(CreateTransactions([Transaction(event.id, transfers)])))
+        return self._apply_legs(event, self._undoing_reader, 0, len(transfers), time)
+
+    def _undoing_legs(self, rows: list[LedgerRow]) -> list[Transfer]:
         """Return the transfers that undo the legs among a transaction's rows, last leg first.
 
         Three kinds of leg are skipped: voids, holds that were voided or have expired, and holds that these legs posted.
@@ -190,7 +232,7 @@ class TransactionCreator:
                 ended_hold_ids.add(id_)
         transfers = []
         for row in reversed(rows):
-            if row.flags & VOID or is_successor(row.flags) or row.id in ended_hold_ids:
+            if row.flags & VOID or system_rows.is_successor(row.flags) or row.id in ended_hold_ids:
                 continue
             if row.flags & PENDING:
                 transfers.append(Transfer.void(id="", hold_id=row.id))
@@ -198,7 +240,7 @@ class TransactionCreator:
                 transfers.append(Transfer.refund(id="", transfer_id=row.id))
         return transfers
 
-    def _is_partly_captured(self, rows: Sequence[LedgerRow]) -> bool:
+    def _is_partly_captured(self, rows: list[LedgerRow]) -> bool:
         """Return whether a later request has captured part of a hold that the transaction with these rows placed.
 
         Such a transaction cannot be reversed, because voiding the rest of the hold would not undo the capture.
@@ -206,16 +248,23 @@ class TransactionCreator:
         void it is refused.
         """
         # A successor overwrites its hold's earlier row here, which leaves each hold as it was at the transaction's end.
-        hold_at_end = {hold_id(row.id): row for row in rows if row.flags & PENDING}
-        return any(
-            captured_before(newest_row) > captured_before(hold_at_end[id_]) and is_visible(self._tables, newest_row)
-            for id_, newest_row in self._holds_of(rows)
-        )
+        hold_at_end = {system_rows.hold_id(row.id): row for row in rows if row.flags & PENDING}
+        for id_, newest_row in self._holds_of(rows):
+            is_captured_since = newest_row.captured_before() > captured_before(hold_at_end[id_])
+            if is_captured_since and permissions.is_visible(self._tables, newest_row.debit, newest_row.credit):
+                return True
+        return False
 
-    def _holds_of(self, rows: Sequence[LedgerRow]) -> list[tuple[str, LedgerRow]]:
+    def _holds_of(self, rows: list[LedgerRow]) -> list[tuple[str, Row]]:
         """Return the id and the newest row of each hold that the transaction with these rows placed."""
-        holds = (row for row in rows if row.flags & PENDING and not is_successor(row.flags))
-        return [(hold.id, self._transfers.target(hold.id) or hold) for hold in holds]
+        holds = []
+        for row in rows:
+            if row.flags & PENDING and not system_rows.is_successor(row.flags):
+                newest_row = Row()
+                if self._transfers.read_target(cells.key_of(row.id), row.id, newest_row) is None:
+                    newest_row.load(row)
+                holds.append((row.id, newest_row))
+        return holds
 
     def _rows_of(self, transaction_id: str) -> list[LedgerRow]:
         """Return the legs and successors of a transaction to reverse, or [] if it is unknown or hidden."""
@@ -225,11 +274,11 @@ class TransactionCreator:
         if note is None or note.flags != NOTE:
             return []
         rows = transfers.legs_of(note)
-        return rows if any(is_visible(self._tables, row) for row in rows) else []
+        return rows if any(permissions.is_visible(self._tables, row.debit, row.credit) for row in rows) else []
 
     # Comparing a retry with the stored transaction.
 
-    def _compare(self, event: Transaction, note: LedgerRow) -> CreateTransferResult:
+    def _compare(self, event: TransactionEvent, legs: TransferReader, note: Row) -> CreateTransferResult:
         """Return EXISTS if the transaction matches the stored row with its id, or else the first difference."""
         if note.flags != NOTE:
             return CreateTransferResult.ID_BELONGS_TO_A_TRANSFER
@@ -239,38 +288,40 @@ class TransactionCreator:
         if stored.reverses and not self._rows_of(stored.reverses):
             # The reversed transaction is hidden from this caller, so do not confirm that the request matches.
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_LEGS
-        stored_metadata = decode_metadata(note.metadata)
-        legs_result = self._compare_legs(event, note, stored_metadata) if event.legs else CreateTransferResult.EXISTS
+        legs_result = CreateTransferResult.EXISTS if event.reverses else self._compare_legs(event, legs, note)
         if legs_result is CreateTransferResult.EXISTS_WITH_DIFFERENT_LEGS:
             return legs_result
         if tuple(event.conditions) != stored.conditions:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_CONDITIONS
-        if event.metadata and event.metadata != stored_metadata:
+        if event.metadata and event.metadata != note.metadata:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_METADATA
         return legs_result
 
-    def _compare_legs(self, event: Transaction, note: LedgerRow, metadata: dict[str, str]) -> CreateTransferResult:
+    def _compare_legs(self, event: TransactionEvent, legs: TransferReader, note: Row) -> CreateTransferResult:
         """Return EXISTS, EXISTS_WITH_DIFFERENT_LEGS, or EXISTS_WITH_DIFFERENT_METADATA if nothing else differs."""
         # The note links to the row of the first leg, and directly follows the last.
         next_row = note.link
         stored_row_count = note.row - next_row
-        if len(event.legs) > stored_row_count:
+        if event.end - event.first > stored_row_count:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_LEGS
         result = CreateTransferResult.EXISTS
-        for sent, leg in zip(event.legs, complete_legs(event.id, event.legs, metadata), strict=True):
-            stored = self._transfers.find(leg.id)
-            is_valid = not sent.flags & _NOT_FOR_LEGS and not sent.timestamp
+        for position in range(event.first, event.end):
+            leg = legs.at(position)
+            stored = self._transfers.read_by_id(leg.key, leg.id, self._leg)
+            is_valid = not leg.flags & _NOT_FOR_LEGS and not leg.timestamp
             if not is_valid or stored is None or stored.row != next_row:
                 return CreateTransferResult.EXISTS_WITH_DIFFERENT_LEGS
-            if not sent.metadata:
-                leg = replace(leg, metadata=None)  # Metadata that was not sent is not compared.
+            if position + 1 < event.end:
+                leg.flags |= LINKED
+            if leg.metadata:  # Metadata that was not sent is not compared.
+                _merge_metadata(leg, note.metadata)
             leg_result = self._leg_creator.compare(leg, stored)
             if leg_result is CreateTransferResult.EXISTS_WITH_DIFFERENT_METADATA:
                 result = leg_result
             elif leg_result is not CreateTransferResult.EXISTS:
                 return CreateTransferResult.EXISTS_WITH_DIFFERENT_LEGS
             next_row += 1
-            if has_successor(stored.flags, stored.amount, stored.target_amount):
+            if system_rows.has_successor(stored.flags, stored.amount, stored.target_amount):
                 next_row += 1  # Rule 4.
         if next_row != note.row:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_LEGS
@@ -282,27 +333,29 @@ def _refused(result: CreateTransferResult) -> tuple[int, bytes]:
     return int(result), _encode(Receipt(reason=int(result)))
 
 
-def _check_form(event: Transaction) -> _Failure | None:
+def _check_form(event: TransactionEvent, legs: TransferReader) -> _Failure | None:
     """Check the metadata, the conditions, and the legs' count, flags and dates. Other leg fields are checked later."""
-    if not is_valid_metadata(event.metadata):
+    if not event.is_metadata_valid:
         return _Failure(CreateTransferResult.METADATA_INVALID)
-    if not _has_either_legs_or_reverses(event) or len(event.legs) > LEGS_MAX:
+    if not _has_either_legs_or_reverses(event) or event.end - event.first > LEGS_MAX:
         return _Failure(CreateTransferResult.LEGS_INVALID)
-    for place, leg in enumerate(event.legs, start=1):
+    legs.keep_together(event.first, event.end)
+    for position in range(event.first, event.end):
+        leg, first_leg = legs.at(position), legs.at(event.first)
         if leg.flags & _NOT_FOR_LEGS:
-            return _Failure(CreateTransferResult.LEGS_INVALID, place)
+            return _Failure(CreateTransferResult.LEGS_INVALID, position - event.first + 1)
         if leg.timestamp:
-            return _Failure(CreateTransferResult.TIMESTAMP_MUST_BE_ZERO, place)
-        if leg.value_date != event.legs[0].value_date:
-            return _Failure(CreateTransferResult.LEGS_INVALID, place)
-    for place, condition in enumerate(event.conditions, start=1):
-        if place > CONDITIONS_MAX or not is_id(condition.account_id) or not _has_valid_bounds(condition):
+            return _Failure(CreateTransferResult.TIMESTAMP_MUST_BE_ZERO, position - event.first + 1)
+        if leg.has_value_date != first_leg.has_value_date or leg.value_date != first_leg.value_date:
+            return _Failure(CreateTransferResult.LEGS_INVALID, position - event.first + 1)
+    for place, condition in enumerate(event.conditions, 1):
+        if place > CONDITIONS_MAX or not fields.is_id(condition.account_id) or not _has_valid_bounds(condition):
             return _Failure(CreateTransferResult.CONDITION_INVALID, place)
     return None
 
 
-def _has_either_legs_or_reverses(event: Transaction) -> bool:
-    return bool(event.legs) != bool(event.reverses)
+def _has_either_legs_or_reverses(event: TransactionEvent) -> bool:
+    return (event.end > event.first) != bool(event.reverses)
 
 
 def _has_valid_bounds(condition: Condition) -> bool:
@@ -311,31 +364,10 @@ def _has_valid_bounds(condition: Condition) -> bool:
     return condition.balance_min is not None or condition.balance_max is not None
 
 
-def complete_legs(transaction_id: str, legs: Sequence[Transfer], metadata: dict[str, str] | None) -> Iterator[Transfer]:
-    """Yield the legs as they are stored: with default ids, linked together, and with the transaction's metadata."""
-    for index, leg in enumerate(legs):
-        is_last = index == len(legs) - 1
-        yield replace(
-            leg,
-            id=leg.id or leg_id(transaction_id, index),
-            flags=leg.flags if is_last else leg.flags | LINKED,
-            metadata=(metadata or {}) | (leg.metadata or {}),
-        )
-
-
-def leg_id(transaction_id: str, index: int) -> str:
-    return f"{transaction_id}/{index}"
-
-
-def ids_named_by(transaction: Transaction) -> Iterator[str]:
-    """Yield the ids that applying the transaction may look up, apart from those in its legs. Some may be empty strings.
-
-    For a reversal, the default ids of all LEGS_MAX possible legs are included, because its legs are not known yet.
-    """
-    yield transaction.id
-    yield transaction.reverses
-    for index, leg in enumerate(transaction.legs):
-        if not leg.id:
-            yield leg_id(transaction.id, index)
-    if transaction.reverses:
-        yield from (leg_id(transaction.id, index) for index in range(LEGS_MAX))
+def _merge_metadata(leg: Event, shared: str) -> None:
+    """Give the leg the pairs of its transaction's metadata too, unless it has the same key itself."""
+    if not leg.metadata:
+        leg.metadata = shared
+    elif shared:
+        pairs = decode_metadata(shared) | decode_metadata(leg.metadata)
+        leg.metadata, leg.is_metadata_valid = encode_metadata(pairs), is_valid_metadata(pairs)

@@ -5,10 +5,10 @@ has none of these. The last four kinds act on an earlier transfer, their *target
 they find nothing wrong.
 """
 
-from collections.abc import Container
 from typing import Final
 
-from raftpay.ledger.fields import is_amount, is_code, is_id, is_reference, is_valid_metadata
+from raftpay.ledger import fields
+from raftpay.ledger.events import Event
 from raftpay.ledger.flags import (
     ADJUST,
     BALANCING,
@@ -23,44 +23,27 @@ from raftpay.ledger.flags import (
     POST,
     REVERSAL,
     TAKE_REST,
-    VOID,
 )
 from raftpay.ledger.results import CREATED, CreateTransferResult
-from raftpay.ledger.types import Transfer
+from raftpay.native import cells
 
 # One of these flags, or none, gives the kind of a transfer.
 _KIND_FLAGS: Final = PENDING | HAS_TARGET
 _ORDINARY: Final = 0
-# Which of the CARD_FLAGS (FORCED, KEEP_REST, ADJUST and TAKE_REST) each kind of transfer may have.
-_CARD_FLAGS_BY_KIND: Final = {
-    _ORDINARY: FORCED | TAKE_REST,
-    PENDING: 0,
-    POST: FORCED | KEEP_REST,
-    VOID: 0,
-    ADJUST: ADJUST,  # The flag that gives this kind is itself one of the CARD_FLAGS.
-    REVERSAL: FORCED | TAKE_REST,
-}
 
 
-def check_form(event: Transfer, account_ids: Container[str]) -> CreateTransferResult:
-    """Return CREATED if the transfer is well-formed, or else the result for the first invalid flag or field.
-
-    `account_ids` contains the ids of existing accounts. They need no validation, and a lookup is three times as fast.
-    """
+def check_form(event: Event) -> CreateTransferResult:
+    """Return CREATED if the transfer is well-formed, or else the result for the first invalid flag or field."""
     flags = event.flags
     kind = flags & _KIND_FLAGS
     if flags and _has_conflicting_flags(flags, kind):
         return CreateTransferResult.FLAGS_ARE_MUTUALLY_EXCLUSIVE
-    debit_account = event.debit_account
-    credit_account = event.credit_account
-    # The ids of existing accounts are valid, so skip their checks. A reversal is checked anyway: it must name none.
-    do_accounts_exist = debit_account in account_ids and credit_account in account_ids
-    if not do_accounts_exist or kind & REVERSAL:
-        if not _is_valid_account_field(debit_account, kind, account_ids):
-            return CreateTransferResult.DEBIT_ACCOUNT_ID_INVALID
-        if not _is_valid_account_field(credit_account, kind, account_ids):
-            return CreateTransferResult.CREDIT_ACCOUNT_ID_INVALID
-    if debit_account == credit_account and debit_account != "":
+    if not _is_valid_account_field(event.debit_account, event.debit, kind):
+        return CreateTransferResult.DEBIT_ACCOUNT_ID_INVALID
+    if not _is_valid_account_field(event.credit_account, event.credit, kind):
+        return CreateTransferResult.CREDIT_ACCOUNT_ID_INVALID
+    # The numbers are quicker to compare, but all unknown accounts have the same.
+    if event.debit == event.credit and event.debit_account and event.debit_account == event.credit_account:
         return CreateTransferResult.ACCOUNTS_MUST_BE_DIFFERENT
     if kind & HAS_TARGET:
         result = _check_target_form(event)
@@ -73,19 +56,17 @@ def check_form(event: Transfer, account_ids: Container[str]) -> CreateTransferRe
             return CreateTransferResult.TIMEOUT_RESERVED_FOR_PENDING_TRANSFER
         if flags & CLOSING:
             return CreateTransferResult.CLOSING_TRANSFER_MUST_BE_PENDING
-    amount = event.amount
-    reference = event.reference
-    if amount is None:
+    if not event.has_amount:
         # The ledger can work out an amount only from a target, or for TAKE_REST.
         if not flags & (HAS_TARGET | TAKE_REST):
             return CreateTransferResult.AMOUNT_INVALID
-    elif flags & TAKE_REST or not is_amount(amount):
+    elif flags & TAKE_REST or not fields.is_amount(event.amount):
         return CreateTransferResult.AMOUNT_INVALID
-    if reference and not is_reference(reference):
+    if not fields.is_reference(event.reference):
         return CreateTransferResult.REFERENCE_INVALID
-    if not is_code(event.code):
+    if not fields.is_code(event.code):
         return CreateTransferResult.CODE_INVALID
-    if event.metadata and not is_valid_metadata(event.metadata):
+    if not event.is_metadata_valid:
         return CreateTransferResult.METADATA_INVALID
     if flags & MAKER_ONLY and not kind & PENDING:
         return CreateTransferResult.MAKER_ONLY_TRANSFER_MUST_BE_PENDING
@@ -94,9 +75,10 @@ def check_form(event: Transfer, account_ids: Container[str]) -> CreateTransferRe
 
 def _has_conflicting_flags(flags: int, kind: int) -> bool:
     """Return whether the flags give more than one kind, or include one that the others rule out."""
-    if kind.bit_count() > 1:
+    has_several_kinds = kind & (kind - 1) != 0
+    if has_several_kinds:
         return True
-    forbidden = CARD_FLAGS & ~_CARD_FLAGS_BY_KIND[kind]
+    forbidden = CARD_FLAGS & ~_card_flags_of(kind)
     # Only an ordinary payment or a new hold can balance or close an account, and only without any of the CARD_FLAGS.
     if flags & (HAS_TARGET | CARD_FLAGS):
         forbidden |= BALANCING | CLOSING
@@ -106,19 +88,30 @@ def _has_conflicting_flags(flags: int, kind: int) -> bool:
     return bool(flags & forbidden)
 
 
-def _is_valid_account_field(account_id: str, kind: int, account_ids: Container[str]) -> bool:
+def _card_flags_of(kind: int) -> int:
+    """Return which of the CARD_FLAGS (FORCED, KEEP_REST, ADJUST and TAKE_REST) this kind of transfer may have."""
+    if kind in (_ORDINARY, REVERSAL):
+        return FORCED | TAKE_REST
+    if kind == POST:
+        return FORCED | KEEP_REST
+    # The flag that gives an adjustment its kind is itself one of the CARD_FLAGS.
+    return ADJUST if kind == ADJUST else 0
+
+
+def _is_valid_account_field(account_id: str, account: int, kind: int) -> bool:
     """A transfer with a target may leave its accounts empty, and a reversal must."""
     if not account_id:
         return bool(kind & HAS_TARGET)
     if kind & REVERSAL:
         return False
-    return account_id in account_ids or is_id(account_id)
+    # The id of an existing account counts as valid, even that of the audit log, which has a space.
+    return account != cells.NOT_FOUND or fields.is_id(account_id)
 
 
-def _check_target_form(event: Transfer) -> CreateTransferResult:
+def _check_target_form(event: Event) -> CreateTransferResult:
     if not event.target_id:
         return CreateTransferResult.TARGET_ID_MUST_NOT_BE_EMPTY
-    if not is_id(event.target_id):
+    if not fields.is_id(event.target_id):
         return CreateTransferResult.TARGET_ID_INVALID
     if event.target_id == event.id:
         return CreateTransferResult.TARGET_ID_MUST_BE_DIFFERENT

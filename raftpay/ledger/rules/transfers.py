@@ -8,25 +8,22 @@ There are four kinds of transfer, each with its own section below:
 The last three act on an earlier transfer, their *target*. The final section compares a retry with what is stored.
 
 All checks come first, and storing cannot fail. A `check` method returns CREATED if it finds nothing wrong. `event` is
-the transfer as it was sent, and `debit` and `credit` are the numbers of its accounts in the table of accounts.
-That table's `guards` has each account's state and limits as bits: FROZEN, CLOSED, LIMITS_DEBITS and LIMITS_CREDITS.
+the transfer as it was sent (events.py), and `debit` and `credit` are the numbers of its accounts in the table of
+accounts. An account's *guards* are its state and limits as bits: FROZEN, CLOSED, LIMITS_DEBITS and LIMITS_CREDITS.
 A stored transfer is a *row* (row.py), which `tables.enter` adds. `tables.prefix` is the prefix of the account ids to
 which the caller is limited, or "" if the caller is not limited. Rows of other accounts are hidden from such a caller.
 
 A logged command keeps its meaning for ever, so some rules depend on its version. types.py lists the versions. One of
 them, CARDS_VERSION, added the flags for card payments and new columns, such as the value date. `use_cards` records that
 a ledger relies on that version, which prevents a downgrade.
-
-This module is the specification: native/rules/ repeats the common cases in compiled code, and calls it for all others.
 """
 
-from itertools import islice
+from functools import lru_cache
 from typing import Final
 
-from msgspec import structs
-
-from raftpay.ledger.days import DAY_MAX, day_number
-from raftpay.ledger.fields import encode_metadata, is_id
+from raftpay.ledger import fields, row_arithmetic, system_rows
+from raftpay.ledger.days import DAY_MAX
+from raftpay.ledger.events import Event
 from raftpay.ledger.flags import (
     ADJUST,
     BALANCING,
@@ -55,13 +52,13 @@ from raftpay.ledger.flags import (
 )
 from raftpay.ledger.records import spendable
 from raftpay.ledger.results import CREATED, CreateTransferResult, Result
-from raftpay.ledger.row import PARTIAL_REFUND_MARK, LedgerRow
-from raftpay.ledger.rules.batches import Savepoint
-from raftpay.ledger.rules.permissions import MASKED_RESULTS, TargetTransfer, is_in_prefix, is_visible, may_target
-from raftpay.ledger.rules.transfer_validation import check_form
+from raftpay.ledger.row import PARTIAL_REFUND_MARK
+from raftpay.ledger.row_cells import Row
+from raftpay.ledger.rules import permissions, transfer_validation
+from raftpay.ledger.rules.batches import EventCreator
+from raftpay.ledger.rules.permissions import MASKED_RESULTS
 from raftpay.ledger.spent_ids import spends_id
-from raftpay.ledger.system_rows import captured_before, has_successor, hold_id
-from raftpay.ledger.tables.holds import EXPIRED, NANOSECONDS, NEVER, POSTED, VOIDED, deadline, expiry_of
+from raftpay.ledger.tables.holds import EXPIRED, NEVER, POSTED, VOIDED
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.settings import was_redated
 from raftpay.ledger.types import (
@@ -73,55 +70,56 @@ from raftpay.ledger.types import (
     NET_REFUNDS_VERSION,
     TIME_MAX,
     ZERO_HOLDS_VERSION,
-    Transfer,
     TransferFlag,
 )
+from raftpay.native import cells
 
 _KNOWN_FLAGS: Final = sum(TransferFlag)
 _OVERFLOW_RESULTS: Final = range(
     CreateTransferResult.OVERFLOWS_DEBITS_PENDING, CreateTransferResult.OVERFLOWS_TIMEOUT + 1
 )
+# A whole batch may be retried or refused, and looking up a member of an enum is slow.
+_EXISTS: Final = CreateTransferResult.EXISTS
+_spends_id: Final = lru_cache(maxsize=256)(spends_id)
 
 
-class TransferCreator:
-    """Validates and applies transfers. It implements the EventCreator protocol of batches.py."""
-
-    imported_flag: Final = IMPORTED
-    # Whether a partial refund may be marked as such in its row (`_needs_partial_mark`). replays.py turns this off when
-    # it makes a refund again that a recovery has lost. That refund has an explicit amount even if its sender used
-    # TAKE_REST, and with the mark the sender's retry would no longer match it.
-    marks_partial_refunds = True
+class TransferCreator(EventCreator):
+    """Validates and applies transfers."""
 
     def __init__(self, tables: LedgerTables) -> None:
+        super().__init__(IMPORTED, CREATED)
         # The version of the command that is being applied, which selects the rules.
         self.version = COMMAND_VERSION
+        # Whether a partial refund may be marked as such in its row (`_needs_partial_mark`). replays.py turns this off.
+        self.marks_partial_refunds = True
         self._tables = tables
         self._accounts = tables.accounts
         self._transfers = tables.transfers
+        # Each event fills these in again: the row to add, the row of its target, and the row that has its id already.
+        self._new_row = Row()
+        self._target = Row()
+        self._stored = Row()
 
-    def create(self, event: Transfer, time: int) -> CreateTransferResult:
+    def create(self, event: Event, time: int) -> CreateTransferResult:
         """Apply the transfer, or return the reason for refusing it. `time` is the event's time in nanoseconds."""
         self._tables.count_work()  # This only reports progress during a long command. The count is not replicated.
-        transfer_id = event.id
         flags = event.flags
-        transfers = self._transfers
         if flags & ~_KNOWN_FLAGS:
             return CreateTransferResult.RESERVED_FLAG
         if flags & MAKER_ONLY and self.version < CALLERS_VERSION:
             return CreateTransferResult.RESERVED_FLAG
-        needs_cards_version = flags & CARD_FLAGS or event.value_date
+        needs_cards_version = flags & CARD_FLAGS != 0 or event.has_value_date
         if needs_cards_version and self.version < CARDS_VERSION:
             return CreateTransferResult.RESERVED_FLAG
         # If the id is on disk, its row was prefetched before this command began.
-        if transfer_id in transfers.rows or transfer_id in transfers.prefetched:
-            retry_result = self.compare_with_existing(event)
-            assert retry_result is not None
+        retry_result = self.compare_with_existing(event)
+        if retry_result is not None:
             return retry_result
-        if not is_id(transfer_id):
+        if not fields.is_id(event.id):
             return CreateTransferResult.ID_INVALID
-        if transfer_id in self._tables.failed_ids:
+        if self._tables.failed_ids and event.id in self._tables.failed_ids:
             return CreateTransferResult.ID_ALREADY_FAILED
-        result = check_form(event, self._accounts.rows)
+        result = transfer_validation.check_form(event)
         if result is not CREATED:
             return result
         if needs_cards_version:
@@ -137,77 +135,74 @@ class TransferCreator:
         else:
             result = self._transfer(event, time)
         # A caller that is limited to an account prefix must not learn the state of other people's accounts.
-        if self._tables.prefix and result in MASKED_RESULTS:
+        if result is not CREATED and self._tables.prefix and result in MASKED_RESULTS:
             return self._mask_result(event, result)
         return result
 
-    def record_refusal(self, event: Transfer, result: Result) -> None:
+    def record_refusal(self, event: Event, result: Result) -> None:
         """Remember the id as failed, if this refusal means that it must never succeed later (spent_ids.py)."""
+        if result is _EXISTS:
+            return
         # Before that version an overflow left the id free, and a replay of an old log must do the same.
         if self.version < CORRECTIONS_VERSION and result in _OVERFLOW_RESULTS:
             return
-        if spends_id(result, flags=event.flags):
+        if _spends_id(result, flags=event.flags):
             self._tables.record_failure(event.id, result)
 
-    def savepoint(self) -> Savepoint:
-        return len(self._transfers), self._transfers.last_timestamp
+    def set_savepoint(self) -> None:
+        self._saved_end_row = self._transfers.end_row()
+        self._saved_timestamp = self._transfers.last_timestamp
 
-    def roll_back_to(self, savepoint: Savepoint) -> None:
-        count, last_timestamp = savepoint
-        self._tables.roll_back_to(count, last_timestamp)
+    def roll_back(self) -> None:
+        self._tables.roll_back_to(self._saved_end_row, self._saved_timestamp)
 
     # Transfers between two accounts that the event names.
 
-    def _transfer(self, event: Transfer, time: int) -> CreateTransferResult:
+    def _transfer(self, event: Event, time: int) -> CreateTransferResult:
         accounts = self._accounts
-        flags = event.flags
-        debit = accounts.rows.get(event.debit_account)
-        if debit is None:
+        flags, debit, credit = event.flags, event.debit, event.credit
+        if debit == cells.NOT_FOUND:
             return CreateTransferResult.DEBIT_ACCOUNT_NOT_FOUND
-        credit = accounts.rows.get(event.credit_account)
-        if credit is None:
+        if credit == cells.NOT_FOUND:
             return CreateTransferResult.CREDIT_ACCOUNT_NOT_FOUND
-        currency = accounts.currencies[debit]
-        if currency != accounts.currencies[credit]:
+        currency = accounts.currency_of(debit)
+        if currency != accounts.currency_of(credit):
             return CreateTransferResult.ACCOUNTS_MUST_HAVE_THE_SAME_CURRENCY
         if event.currency and event.currency != currency:
             return CreateTransferResult.TRANSFER_MUST_HAVE_THE_SAME_CURRENCY_AS_ACCOUNTS
         if flags & IMPORTED:
-            result = self._check_import(event, debit, credit)
+            result = self._check_import(event)
             if result is not CREATED:
                 return result
         result = self._check_open(debit, credit, flags)
         if result is not CREATED:
             return result
         amount = event.amount
-        if amount is None:
+        if not event.has_amount:
             # This is a TAKE_REST: move all that is not reserved, without using an overdraft.
-            balance = accounts.credits_posted[debit] - accounts.debits_posted[debit]
-            amount = max(0, balance - accounts.debits_pending[debit])
+            amount = max(0, accounts.balance_of(debit) - accounts.debits_pending_of(debit))
         elif flags & BALANCING:
             amount = self._balancing_amount(amount, flags, debit, credit)
-        expires_at = time + event.timeout_s * NANOSECONDS
+        expires_at = row_arithmetic.deadline(time, event.timeout_s)
         result = self._check_limits(debit, credit, amount, flags, expires_at)
         if result is not CREATED:
             return result
         # All checks have passed, and nothing below may fail.
-        timestamp = event.timestamp if flags & IMPORTED else time
-        self._tables.enter(event, debit=debit, credit=credit, amount=amount, timestamp=timestamp, code=event.code)
+        self._tables.enter(self._draft(event, time, amount), None)
         return CREATED
 
-    def _check_import(self, event: Transfer, debit: int, credit: int) -> CreateTransferResult:
-        created_at = self._accounts.created_at
+    def _check_import(self, event: Event) -> CreateTransferResult:
         if self._is_too_old(event):
             return CreateTransferResult.IMPORTED_EVENT_TIMESTAMP_MUST_NOT_REGRESS
-        if event.timestamp <= created_at[debit]:
+        if event.timestamp <= self._accounts.created_at_of(event.debit):
             return CreateTransferResult.IMPORTED_EVENT_TIMESTAMP_MUST_POSTDATE_DEBIT_ACCOUNT
-        if event.timestamp <= created_at[credit]:
+        if event.timestamp <= self._accounts.created_at_of(event.credit):
             return CreateTransferResult.IMPORTED_EVENT_TIMESTAMP_MUST_POSTDATE_CREDIT_ACCOUNT
         if event.timeout_s:
             return CreateTransferResult.IMPORTED_EVENT_TIMEOUT_MUST_BE_ZERO
         return CREATED
 
-    def _is_too_old(self, event: Transfer) -> bool:
+    def _is_too_old(self, event: Event) -> bool:
         """Return whether an imported transfer is too old: not later than every existing row, or in a closed period.
 
         Both cases share one result. Another one would need a new command version.
@@ -224,17 +219,18 @@ class TransferCreator:
         """Reduce a balancing transfer's amount to what the balances allow, even for accounts without limit flags."""
         accounts = self._accounts
         if flags & BALANCING_DEBIT:
-            balance = accounts.credits_posted[debit] - accounts.debits_posted[debit]
-            available = spendable(balance, accounts.debits_pending[debit], accounts.limits[debit])
+            available = spendable(
+                accounts.balance_of(debit), accounts.debits_pending_of(debit), accounts.limit_of(debit)
+            )
             amount = min(amount, max(0, available))
         if flags & BALANCING_CREDIT:
-            room = accounts.debits_posted[credit] - accounts.credits_posted[credit] - accounts.credits_pending[credit]
+            room = accounts.debits_posted_of(credit) - accounts.credits_of(credit)
             amount = min(amount, max(0, room))
         return amount
 
     # Posting or voiding a hold.
 
-    def _act_on_hold(self, event: Transfer, time: int) -> CreateTransferResult:
+    def _act_on_hold(self, event: Event, time: int) -> CreateTransferResult:
         """Post, void or adjust the hold that `event` targets, or return the reason for refusing."""
         hold = self._find_target(event)
         if hold is None:
@@ -245,7 +241,7 @@ class TransferCreator:
         if event.flags & ADJUST:
             return self._adjust(event, hold, time)
         reserved = hold.amount
-        amount = reserved if event.amount is None else event.amount
+        amount = event.amount if event.has_amount else reserved
         if amount > reserved and not event.flags & FORCED:
             return CreateTransferResult.EXCEEDS_PENDING_TRANSFER_AMOUNT
         if event.flags & VOID and amount < reserved:
@@ -261,44 +257,44 @@ class TransferCreator:
             result = self._check_post(event.flags, hold, amount)
             if result is not CREATED:
                 return result
-        self._store_with_target(event, time, hold, amount=amount)
-        if has_successor(event.flags, amount, reserved):
+        row = self._draft_with_target(event, time, hold, amount)
+        self._tables.enter(row, hold)
+        if system_rows.has_successor(event.flags, amount, reserved):
             # Only a part was posted, and a new row keeps the rest reserved.
-            total = captured_before(hold) + reserved
-            self._tables.continue_hold(hold, rest=reserved - amount, total=total, expires_at=expiry_of(hold))
+            total = hold.captured_before() + reserved
+            self._tables.continue_hold(hold, row, rest=reserved - amount, total=total, expires_at=hold.expiry())
         return CREATED
 
-    def _check_matches_pending(self, event: Transfer, hold: LedgerRow) -> CreateTransferResult:
-        accounts = self._accounts
+    def _check_matches_pending(self, event: Event, hold: Row) -> CreateTransferResult:
         if not hold.flags & PENDING:
             return CreateTransferResult.PENDING_TRANSFER_NOT_PENDING
-        if event.debit_account and event.debit_account != accounts.ids[hold.debit]:
+        if event.debit_account and event.debit != hold.debit:
             return CreateTransferResult.PENDING_TRANSFER_HAS_DIFFERENT_DEBIT_ACCOUNT
-        if event.credit_account and event.credit_account != accounts.ids[hold.credit]:
+        if event.credit_account and event.credit != hold.credit:
             return CreateTransferResult.PENDING_TRANSFER_HAS_DIFFERENT_CREDIT_ACCOUNT
-        if event.currency and event.currency != accounts.currencies[hold.debit]:
+        if event.currency and event.currency != self._accounts.currency_of(hold.debit):
             return CreateTransferResult.PENDING_TRANSFER_HAS_DIFFERENT_CURRENCY
         if event.code and event.code != hold.code:
             return CreateTransferResult.PENDING_TRANSFER_HAS_DIFFERENT_CODE
         return CREATED
 
-    def _check_still_pending(self, hold: LedgerRow, time: int) -> CreateTransferResult:
+    def _check_still_pending(self, hold: Row, time: int) -> CreateTransferResult:
         hold_number = hold.link
         status = self._tables.pendings.status(hold_number)
         if status == POSTED:
             return CreateTransferResult.PENDING_TRANSFER_ALREADY_POSTED
         if status == VOIDED:
             return CreateTransferResult.PENDING_TRANSFER_ALREADY_VOIDED
-        expires_at = expiry_of(hold)
+        expires_at = hold.expiry()
         is_overdue = expires_at != NEVER and expires_at <= time
         if status == EXPIRED or is_overdue:
             return CreateTransferResult.PENDING_TRANSFER_EXPIRED
         return CREATED
 
-    def _check_post(self, flags: int, hold: LedgerRow, amount: int) -> CreateTransferResult:
+    def _check_post(self, flags: int, hold: Row, amount: int) -> CreateTransferResult:
         # A CLOSING hold keeps an account closed until the hold is voided or expires. Only a FORCED post of it is
         # accepted. That must end the hold (no KEEP_REST), and so nothing is left that could reopen the account.
-        closes_permanently = hold.flags & CLOSING and flags & FORCED and not flags & KEEP_REST
+        closes_permanently = hold.flags & CLOSING != 0 and flags & FORCED != 0 and not flags & KEEP_REST
         if closes_permanently:
             result = self._check_permanent_closing(hold, amount)
         else:
@@ -307,16 +303,16 @@ class TransferCreator:
             return result
         # What the hold has reserved was checked when it was placed. Only a FORCED post can exceed that.
         if amount > hold.amount:
-            return self._check_limits(hold.debit, hold.credit, amount - hold.amount, flags)
+            return self._check_limits(hold.debit, hold.credit, amount - hold.amount, flags, NEVER)
         return CREATED
 
-    def _check_permanent_closing(self, hold: LedgerRow, amount: int) -> CreateTransferResult:
+    def _check_permanent_closing(self, hold: Row, amount: int) -> CreateTransferResult:
         """Refuse a post that closes an account permanently if money or holds would remain, or an account is closed."""
         accounts = self._accounts
         # The hold itself has closed the accounts that its flags name, which is no reason to refuse.
-        if accounts.guards[hold.debit] & CLOSED and not hold.flags & CLOSING_DEBIT:
+        if accounts.guards_of(hold.debit) & CLOSED and not hold.flags & CLOSING_DEBIT:
             return CreateTransferResult.DEBIT_ACCOUNT_ALREADY_CLOSED
-        if accounts.guards[hold.credit] & CLOSED and not hold.flags & CLOSING_CREDIT:
+        if accounts.guards_of(hold.credit) & CLOSED and not hold.flags & CLOSING_CREDIT:
             return CreateTransferResult.CREDIT_ACCOUNT_ALREADY_CLOSED
         if hold.flags & CLOSING_DEBIT and not self._is_emptied(hold.debit, hold, balance_change=-amount):
             return CreateTransferResult.ACCOUNT_NOT_EMPTY
@@ -324,11 +320,11 @@ class TransferCreator:
             return CreateTransferResult.ACCOUNT_NOT_EMPTY
         return CREATED
 
-    def _is_emptied(self, account: int, hold: LedgerRow, *, balance_change: int) -> bool:
+    def _is_emptied(self, account: int, hold: Row, balance_change: int) -> bool:
         """Return whether posting `hold` leaves the account with no money and no other hold."""
         accounts = self._accounts
-        balance_after = accounts.credits_posted[account] - accounts.debits_posted[account] + balance_change
-        reserved_after = accounts.debits_pending[account] + accounts.credits_pending[account] - hold.amount
+        balance_after = accounts.balance_of(account) + balance_change
+        reserved_after = accounts.debits_pending_of(account) + accounts.credits_pending_of(account) - hold.amount
         if balance_after != 0 or reserved_after != 0:
             return False
         if self.version < ZERO_HOLDS_VERSION:
@@ -341,20 +337,20 @@ class TransferCreator:
 
     # Adjusting a hold.
 
-    def _adjust(self, event: Transfer, hold: LedgerRow, time: int) -> CreateTransferResult:
+    def _adjust(self, event: Event, hold: Row, time: int) -> CreateTransferResult:
         """Give a hold a new total or deadline. The total includes what has been captured (posted) of it so far."""
         result = self._check_still_pending(hold, time)
         if result is not CREATED:
             return result
-        captured = captured_before(hold)
-        rest = hold.amount if event.amount is None else event.amount - captured
-        old_expires_at = expiry_of(hold)
-        expires_at = deadline(time, event.timeout_s) if event.timeout_s else old_expires_at
+        captured = hold.captured_before()
+        rest = event.amount - captured if event.has_amount else hold.amount
+        old_expires_at = hold.expiry()
+        expires_at = row_arithmetic.deadline(time, event.timeout_s) if event.timeout_s else old_expires_at
         is_raised = rest > hold.amount
         is_extended = old_expires_at != NEVER and expires_at > old_expires_at
         if not self._may_target(event, hold):
             return CreateTransferResult.TARGET_NOT_PERMITTED
-        if (is_raised or is_extended) and not self._may_debit(hold.debit):
+        if (is_raised or is_extended) and not permissions.owns(self._tables, self._tables.prefix, hold.debit):
             return CreateTransferResult.TARGET_NOT_PERMITTED
         if rest < 0:
             return CreateTransferResult.TOTAL_BELOW_CAPTURED
@@ -366,42 +362,39 @@ class TransferCreator:
         if expires_at > TIME_MAX:
             return CreateTransferResult.OVERFLOWS_TIMEOUT
         if is_raised:
-            result = self._check_limits(hold.debit, hold.credit, rest - hold.amount, flags=PENDING)
+            result = self._check_limits(hold.debit, hold.credit, rest - hold.amount, PENDING, NEVER)
             if result is not CREATED:
                 return result
         # Rows never change. So void the hold's present row, and add a new one that reserves the rest.
-        void = structs.replace(event, flags=event.flags | VOID)
-        self._store_with_target(void, time, hold, amount=hold.amount, hold_total=captured + rest)
-        self._tables.continue_hold(hold, rest=rest, total=captured + rest, expires_at=expires_at)
+        void = self._draft_with_target(event, time, hold, hold.amount)
+        void.flags |= VOID
+        void.hold_total = captured + rest
+        self._tables.enter(void, hold)
+        self._tables.continue_hold(hold, void, rest=rest, total=captured + rest, expires_at=expires_at)
         return CREATED
-
-    def _may_debit(self, account: int) -> bool:
-        prefix = self._tables.prefix
-        return not prefix or is_in_prefix(self._accounts.ids[account], prefix)
 
     # Reversing a posted transfer.
 
-    def _reverse(self, event: Transfer, time: int) -> CreateTransferResult:
-        transfers = self._transfers
+    def _reverse(self, event: Event, time: int) -> CreateTransferResult:
         target = self._find_target(event)
         if target is None:
             return CreateTransferResult.REVERSED_TRANSFER_NOT_FOUND
         # The money goes back, so the accounts swap sides.
         debit = target.credit
         credit = target.debit
-        if event.currency and event.currency != self._accounts.currencies[debit]:
+        if event.currency and event.currency != self._accounts.currency_of(debit):
             return CreateTransferResult.TRANSFER_MUST_HAVE_THE_SAME_CURRENCY_AS_ACCOUNTS
         if target.flags & (PENDING | VOID):
             return CreateTransferResult.REVERSED_TRANSFER_NOT_POSTED
         if not self._may_target(event, target):
             return CreateTransferResult.TARGET_NOT_PERMITTED
-        refundable = self._left_to_refund(target)
+        refundable = self._left_to_refund(target.row, target.amount)
         if event.flags & TAKE_REST:
             if refundable == 0:
                 return CreateTransferResult.EXCEEDS_REVERSIBLE_AMOUNT
             amount = refundable
         else:
-            amount = target.amount if event.amount is None else event.amount
+            amount = event.amount if event.has_amount else target.amount
         if amount > refundable or self._exceeds_an_ancestor(target, amount):
             return CreateTransferResult.EXCEEDS_REVERSIBLE_AMOUNT
         if event.flags & IMPORTED and self._is_too_old(event):
@@ -409,59 +402,60 @@ class TransferCreator:
         result = self._check_open(debit, credit, event.flags)
         if result is not CREATED:
             return result
-        result = self._check_limits(debit, credit, amount, event.flags)
+        result = self._check_limits(debit, credit, amount, event.flags, NEVER)
         if result is not CREATED:
             return result
-        is_marked_partial = amount < refundable and self._needs_partial_mark(target)
-        if is_marked_partial:
-            self._tables.use_cards()  # The mark is stored in a column that came with CARDS_VERSION.
-        self._store_with_target(event, time, target, amount=amount, is_marked_partial=is_marked_partial)
+        row = self._draft_with_target(event, time, target, amount)
+        row.debit, row.credit = debit, credit
+        if amount < refundable and self._needs_partial_mark(target):
+            # No flag bit is free for the mark, so it uses a column that a reversal does not need.
+            row.expires_at = PARTIAL_REFUND_MARK
+            self._tables.use_cards()  # That column came with CARDS_VERSION.
+        self._tables.enter(row, target)
         if amount > 0:
-            gross_refunded = transfers.reversed_amounts.of(target.row)  # This includes refunds that were reversed.
+            # This includes refunds that were reversed.
+            gross_refunded = self._transfers.reversed_amounts.of(target.row)
             if gross_refunded > target.amount:
                 self._tables.require_version(NET_REFUNDS_VERSION)  # Older rules would see too large a refund.
         return CREATED
 
-    def _left_to_refund(self, target: LedgerRow) -> int:
-        """Return how much of `target` can still be refunded. In older versions, even a reversed refund counts."""
+    def _left_to_refund(self, row: int, amount: int) -> int:
+        """Return how much of a row's amount can still be refunded. In older versions, even a reversed refund counts."""
         amounts = self._transfers.reversed_amounts
-        if self.version >= NET_REFUNDS_VERSION:
-            return max(0, target.amount - amounts.net(target.row))
-        gross_refunded = amounts.of(target.row)
-        return max(0, target.amount - gross_refunded)
+        refunded = amounts.net(row) if self.version >= NET_REFUNDS_VERSION else amounts.of(row)
+        return max(0, amount - refunded)
 
-    def _needs_partial_mark(self, target: LedgerRow) -> bool:
+    def _needs_partial_mark(self, target: Row) -> bool:
         """Return whether a partial refund of `target` must say in its row that it is partial.
 
         A retry with TAKE_REST must not match a stored refund that was partial. Usually the sum of the target's refunds
         shows that, but not once an earlier refund was reversed. Say 60 of 100 are refunded, that refund is reversed,
-        and 50 are refunded. The refunds add up to 110, although 50 are left. So the row then needs a mark. The compiled
-        code leaves all refunds of such a target to this module.
+        and 50 are refunded. The refunds add up to 110, although 50 are left. So the row then needs a mark.
         """
         if self.version < NET_REFUNDS_VERSION or not self.marks_partial_refunds:
             return False
         return bool(self._transfers.reversed_amounts.reversed_refunds.get(target.row))
 
-    def _exceeds_an_ancestor(self, target: LedgerRow, amount: int) -> bool:
+    def _exceeds_an_ancestor(self, target: Row, amount: int) -> bool:
         """Return whether reversing `target` by `amount` would refund an earlier payment beyond its amount.
 
         For example, a payment is refunded, `target` undoes that refund, and the payment is refunded a second time.
         Reversing `target` would now restore the first refund, on top of the second.
         """
-        if self.version < NET_REFUNDS_VERSION:
+        if self.version < NET_REFUNDS_VERSION or not target.flags & REVERSAL:
             return False
         # In that example the ancestors are [first refund, payment]. A longer chain goes on in such pairs, and the
         # second of each pair is refunded again.
-        refunded_again = islice(self._transfers.ancestors(target), 1, None, 2)
-        return any(amount > self._left_to_refund(ancestor) for ancestor in refunded_again)
+        refunded_again = self._transfers.ancestors(target)[1::2]
+        return any(amount > self._left_to_refund(ancestor.row, ancestor.amount) for ancestor in refunded_again)
 
     # What several kinds of transfer share.
 
     def _check_open(self, debit: int, credit: int, flags: int) -> CreateTransferResult:
         """Refuse a transfer if an account is closed or frozen. A FORCED transfer ignores a freeze."""
         blocking_states = CLOSED if flags & FORCED else FROZEN | CLOSED
-        debit_state = self._accounts.guards[debit] & blocking_states
-        credit_state = self._accounts.guards[credit] & blocking_states
+        debit_state = self._accounts.guards_of(debit) & blocking_states
+        credit_state = self._accounts.guards_of(credit) & blocking_states
         if not debit_state and not credit_state:
             return CREATED
         if debit_state & FROZEN:
@@ -472,23 +466,22 @@ class TransferCreator:
             return CreateTransferResult.DEBIT_ACCOUNT_ALREADY_CLOSED
         return CreateTransferResult.CREDIT_ACCOUNT_ALREADY_CLOSED
 
-    def _check_limits(
-        self, debit: int, credit: int, amount: int, flags: int, expires_at: int = NEVER
-    ) -> CreateTransferResult:
+    def _check_limits(self, debit: int, credit: int, amount: int, flags: int, expires_at: int) -> CreateTransferResult:
         """Return CREATED if the transfer causes no overflow and keeps both accounts within their limits."""
         accounts = self._accounts
-        debits = accounts.debits_pending[debit] + accounts.debits_posted[debit] + amount
-        credits = accounts.credits_pending[credit] + accounts.credits_posted[credit] + amount
+        debits = accounts.debits_of(debit) + amount
+        credits = accounts.credits_of(credit) + amount
         if debits > AMOUNT_MAX or credits > AMOUNT_MAX:
             return self._overflow_result(debit, credit, amount, flags)
         if expires_at > TIME_MAX:
             return CreateTransferResult.OVERFLOWS_TIMEOUT
         if flags & FORCED:
             return CREATED
-        guards = accounts.guards
-        if guards[debit] & LIMITS_DEBITS and debits > accounts.credits_posted[debit] + accounts.limits[debit]:
+        limits_debits = accounts.guards_of(debit) & LIMITS_DEBITS
+        if limits_debits and debits > accounts.credits_posted_of(debit) + accounts.limit_of(debit):
             return CreateTransferResult.EXCEEDS_CREDITS
-        if guards[credit] & LIMITS_CREDITS and credits > accounts.debits_posted[credit]:
+        limits_credits = accounts.guards_of(credit) & LIMITS_CREDITS
+        if limits_credits and credits > accounts.debits_posted_of(credit):
             return CreateTransferResult.EXCEEDS_DEBITS
         return CREATED
 
@@ -499,22 +492,22 @@ class TransferCreator:
         """
         accounts = self._accounts
         if flags & PENDING:
-            if accounts.debits_pending[debit] + amount > AMOUNT_MAX:
+            if accounts.debits_pending_of(debit) + amount > AMOUNT_MAX:
                 return CreateTransferResult.OVERFLOWS_DEBITS_PENDING
-            if accounts.credits_pending[credit] + amount > AMOUNT_MAX:
+            if accounts.credits_pending_of(credit) + amount > AMOUNT_MAX:
                 return CreateTransferResult.OVERFLOWS_CREDITS_PENDING
-        if accounts.debits_posted[debit] + amount > AMOUNT_MAX:
+        if accounts.debits_posted_of(debit) + amount > AMOUNT_MAX:
             return CreateTransferResult.OVERFLOWS_DEBITS_POSTED
-        if accounts.credits_posted[credit] + amount > AMOUNT_MAX:
+        if accounts.credits_posted_of(credit) + amount > AMOUNT_MAX:
             return CreateTransferResult.OVERFLOWS_CREDITS_POSTED
-        if accounts.debits_pending[debit] + accounts.debits_posted[debit] + amount > AMOUNT_MAX:
+        if accounts.debits_of(debit) + amount > AMOUNT_MAX:
             return CreateTransferResult.OVERFLOWS_DEBITS
         return CreateTransferResult.OVERFLOWS_CREDITS
 
-    def _check_value_date(self, event: Transfer, time: int) -> CreateTransferResult:
-        if event.value_date is None:
+    def _check_value_date(self, event: Event, time: int) -> CreateTransferResult:
+        if not event.has_value_date:
             return CREATED
-        day = day_number(event.value_date)
+        day = event.value_date
         calendar = self._tables.calendar
         booked_at = event.timestamp if event.flags & IMPORTED else time
         latest_day = min(DAY_MAX, calendar.day_of(booked_at))
@@ -529,92 +522,83 @@ class TransferCreator:
                 return CreateTransferResult.VALUE_DATE_OUT_OF_RANGE
         return CREATED
 
-    def _mask_result(self, event: Transfer, result: CreateTransferResult) -> CreateTransferResult:
+    def _mask_result(self, event: Event, result: CreateTransferResult) -> CreateTransferResult:
         """Replace `result` with a vaguer one if the caller's token does not cover the credited account."""
         credit_account = event.credit_account
-        target = self._transfers.target(event.target_id)
+        target = self._transfers.read_target(event.target_key, event.target_id, self._target)
         if target is not None:
-            credit = target.debit if event.flags & REVERSAL else target.credit
-            credit_account = self._accounts.ids[credit]
-        return result if is_in_prefix(credit_account, self._tables.prefix) else MASKED_RESULTS[result]
+            credit_account = self._accounts.ids.text(target.debit if event.flags & REVERSAL else target.credit)
+        return result if permissions.is_in_prefix(credit_account, self._tables.prefix) else MASKED_RESULTS[result]
 
-    def _find_target(self, event: Transfer) -> LedgerRow | None:
+    def _find_target(self, event: Event) -> Row | None:
         """Return the row named by `target_id`, or None if it is unknown, a transaction, or hidden from the caller."""
-        target = self._transfers.target(event.target_id)
+        target = self._transfers.read_target(event.target_key, event.target_id, self._target)
         if target is None:
             return None
         is_transaction = target.flags == NOTE  # A transaction's id names a row of its own, with only this flag.
-        if is_transaction or not is_visible(self._tables, target):
+        if is_transaction or not permissions.is_visible(self._tables, target.debit, target.credit):
             return None
         return target
 
-    def _may_target(self, event: Transfer, target: LedgerRow) -> bool:
-        tables = self._tables
-        ids = self._accounts.ids
-        target_transfer = TargetTransfer(
-            flags=target.flags, by=target.caller, debit_account=ids[target.debit], credit_account=ids[target.credit]
-        )
-        return may_target(tables.access, tables.caller, event.flags, target_transfer)
+    def _may_target(self, event: Event, target: Row) -> bool:
+        return permissions.may_target(self._tables, self._tables.caller, event.flags, target)
 
-    def _store_with_target(
-        self,
-        event: Transfer,
-        time: int,
-        target: LedgerRow,
-        *,
-        amount: int,
-        hold_total: int = 0,
-        is_marked_partial: bool = False,
-    ) -> None:
-        """Store a post, void, adjustment or reversal that has passed all checks. This cannot fail."""
-        reference, code = self._reference_and_code(event, target)
-        if reference != event.reference:
-            event = structs.replace(event, reference=reference)
-        timestamp = event.timestamp if event.flags & IMPORTED else time
-        if event.flags & REVERSAL:
-            debit, credit = target.credit, target.debit
-        else:
-            debit, credit = target.debit, target.credit
-        self._tables.enter(
-            event,
-            debit=debit,
-            credit=credit,
-            amount=amount,
-            timestamp=timestamp,
-            code=code,
-            target=target,
-            hold_total=hold_total,
-            # No flag bit is free for the mark, so it uses a column that a reversal does not need.
-            expires_at=PARTIAL_REFUND_MARK if is_marked_partial else 0,
-        )
+    def _draft(self, event: Event, time: int, amount: int) -> Row:
+        """Return the row for a transfer that has passed all checks. `amount` is what actually moves."""
+        row = self._new_row
+        row.id, row.key = event.id, event.key
+        row.debit = event.debit
+        row.credit = event.credit
+        row.amount = amount
+        row.timestamp = event.timestamp if event.flags & IMPORTED else time
+        row.code = event.code
+        # TAKE_REST asked the rules to compute the amount. The row stores that amount, and not the flag.
+        row.flags = event.flags & ~TAKE_REST
+        row.reference = event.reference
+        row.timeout_s = event.timeout_s
+        row.caller = self._tables.caller
+        row.metadata = event.metadata
+        row.value_date = event.value_date
+        row.hold_total = row.expires_at = 0
+        return row
 
-    def _reference_and_code(self, event: Transfer, target: LedgerRow) -> tuple[str, int]:
-        """Return the reference and code to store for a post, void or reversal: its own, or else its target's."""
-        if self.version >= CORRECTIONS_VERSION:
-            return event.reference or target.reference, event.code or target.code
-        if event.flags & REVERSAL:
-            return event.reference, event.code
-        return event.reference, event.code or target.code
+    def _draft_with_target(self, event: Event, time: int, target: Row, amount: int) -> Row:
+        """Return the row for a post, void, adjustment or reversal, with what it inherits from its target."""
+        row = self._draft(event, time, amount)
+        row.debit, row.credit = target.debit, target.credit
+        row.reference = self._reference_for(event, target)
+        row.code = self._code_for(event, target)
+        row.metadata = event.metadata or target.metadata
+        return row
+
+    def _reference_for(self, event: Event, target: Row) -> str:
+        """Return the reference to store for a post, void or reversal: its own, or else its target's."""
+        may_inherit = self.version >= CORRECTIONS_VERSION
+        return target.reference if may_inherit and not event.reference else event.reference
+
+    def _code_for(self, event: Event, target: Row) -> int:
+        """Return the code to store for a post, void or reversal: its own, or else its target's."""
+        may_inherit = self.version >= CORRECTIONS_VERSION or not event.flags & REVERSAL
+        return target.code if may_inherit and not event.code else event.code
 
     # Comparing a retry with the stored transfer.
 
-    def compare_with_existing(self, event: Transfer) -> CreateTransferResult | None:
+    def compare_with_existing(self, event: Event) -> CreateTransferResult | None:
         """Return None if the transfer's id is new, EXISTS for a retry, or the result naming the first difference."""
-        stored = self._transfers.find(event.id)
+        stored = self._transfers.read_by_id(event.key, event.id, self._stored)
         if stored is None:
             return None
         is_transaction = stored.flags == NOTE
-        belongs_to_transaction = is_transaction or stored.transaction_id
-        if belongs_to_transaction and is_visible(self._tables, stored):
+        belongs_to_transaction = is_transaction or stored.transaction_id != ""
+        if belongs_to_transaction and permissions.is_visible(self._tables, stored.debit, stored.credit):
             # The id belongs to a transaction or a leg, so this is no retry. The command version fixes the result.
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_FLAGS
         return self.compare(event, stored)
 
-    def compare(self, event: Transfer, stored: LedgerRow) -> CreateTransferResult:
+    def compare(self, event: Event, stored: Row) -> CreateTransferResult:
         """Return EXISTS if `event` is a retry of the stored row, or else the result naming the first difference."""
         self._tables.count_work()
-        account_ids = self._accounts.ids
-        if not is_visible(self._tables, stored):
+        if not permissions.is_visible(self._tables, stored.debit, stored.credit):
             # The caller may learn only that the id is taken.
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_DEBIT_ACCOUNT
         # A row never stores TAKE_REST, and the row of an adjustment has VOID added.
@@ -623,75 +607,71 @@ class TransferCreator:
         if sent_flags != stored_flags:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_FLAGS
         # The rows of a changed hold "ID" are "ID 1", "ID 2" and so on. `hold_id` drops that number, if there is one.
-        if event.target_id != hold_id(stored.target_id):
+        if event.target_id != system_rows.hold_id(stored.target_id):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_TARGET_ID
         if event.timeout_s != stored.timeout_s:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_TIMEOUT
-        if not self._matches_account(event.debit_account, account_ids[stored.debit], event.flags):
+        if not _matches_account(event.debit_account, event.debit, stored.debit, event.flags):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_DEBIT_ACCOUNT
-        if not self._matches_account(event.credit_account, account_ids[stored.credit], event.flags):
+        if not _matches_account(event.credit_account, event.credit, stored.credit, event.flags):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_CREDIT_ACCOUNT
         if not self._matches_amount(event, stored):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_AMOUNT
         # Command version 1 stored the reference and code as sent, and later versions fill in empty ones from the
         # target. Accept either form.
-        accepted_references = [event.reference]
-        accepted_codes = [event.code]
+        reference, code = event.reference, event.code
         if event.target_id:
-            target = self._transfers.target(event.target_id)
+            target = self._transfers.read_target(event.target_key, event.target_id, self._target)
             assert target is not None, "the command names it, so it is in memory or prefetched"
-            reference, code = self._reference_and_code(event, target)
-            accepted_references.append(reference)
-            accepted_codes.append(code)
-        if stored.reference not in accepted_references:
+            reference, code = self._reference_for(event, target), self._code_for(event, target)
+        if stored.reference not in (event.reference, reference):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_REFERENCE
-        if event.currency and event.currency != self._accounts.currencies[stored.debit]:
+        if event.currency and event.currency != self._accounts.currency_of(stored.debit):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_CURRENCY
-        if stored.code not in accepted_codes:
+        if stored.code not in (event.code, code):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_CODE
         # Compare the metadata and value date only if the retry has them. The command version fixes that.
-        if event.metadata and encode_metadata(event.metadata) != stored.metadata:
+        if event.metadata and event.metadata != stored.metadata:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_METADATA
-        if event.value_date is not None and not self._matches_value_date(day_number(event.value_date), stored):
+        if event.has_value_date and not self._matches_value_date(event.value_date, stored):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_VALUE_DATE
-        return CreateTransferResult.EXISTS
+        return _EXISTS
 
-    @staticmethod
-    def _matches_account(sent_id: str, stored_id: str, flags: int) -> bool:
-        if sent_id == stored_id:
-            return True
-        # A transfer with a target may leave its accounts out.
-        return not sent_id and bool(flags & HAS_TARGET)
-
-    def _matches_amount(self, event: Transfer, stored: LedgerRow) -> bool:
+    def _matches_amount(self, event: Event, stored: Row) -> bool:
         """Return whether a retry's amount matches the stored row, even if the ledger chose that amount."""
         if event.flags & TAKE_REST:
             # A row does not say whether it was sent with TAKE_REST or with a fixed amount. So any stored amount
             # matches, except that of a refund which is known to be partial (docs/reference/ledger-rules.md).
-            return event.amount is None and not self._is_partial_refund(stored)
+            return not event.has_amount and not self._is_partial_refund(stored)
         if event.flags & ADJUST:
-            return event.amount is None or event.amount == stored.hold_total
-        if event.amount is None:
+            return not event.has_amount or event.amount == stored.hold_total
+        if not event.has_amount:
             # No amount means all of the target's.
             return bool(event.flags & HAS_TARGET) and stored.amount == stored.target_amount
         if event.flags & BALANCING:
             return stored.amount <= event.amount
         return stored.amount == event.amount
 
-    def _is_partial_refund(self, stored: LedgerRow) -> bool:
+    def _is_partial_refund(self, stored: Row) -> bool:
         """Return whether this is a refund that is marked as partial, or whose target's refunds fall short so far."""
         if not stored.flags & REVERSAL:
             return False
-        if self.version >= NET_REFUNDS_VERSION and stored.is_partial_refund:
+        if self.version >= NET_REFUNDS_VERSION and stored.expires_at == PARTIAL_REFUND_MARK:
             return True
         target_row = stored.link
         # Count even the refunds that were reversed, so that reversing one never changes the result of a retry.
         gross_refunded = self._transfers.reversed_amounts.of(target_row)
         return gross_refunded < stored.target_amount
 
-    def _matches_value_date(self, sent_day: int, stored: LedgerRow) -> bool:
+    def _matches_value_date(self, sent_day: int, stored: Row) -> bool:
         stored_day = stored.value_date or self._tables.calendar.day_of(stored.timestamp)
         if sent_day == stored_day:
             return True
         # A replay after data loss may have had to drop the date that was sent (replays.py).
         return self.version >= NET_REFUNDS_VERSION and was_redated(self._tables.settings, stored, sent_day)
+
+
+def _matches_account(sent_id: str, sent: int, stored: int, flags: int) -> bool:
+    """Return whether a retry names the stored account. `sent` is the number of the account `sent_id`."""
+    # A transfer with a target may leave its accounts out.
+    return sent == stored if sent_id else bool(flags & HAS_TARGET)

@@ -18,7 +18,6 @@ from typing import Final, NamedTuple
 
 from msgspec import structs
 
-from raftpay import native
 from raftpay.ledger.flags import PENDING, REVERSAL
 from raftpay.ledger.results import NO_REFUSAL
 from raftpay.ledger.row import FIRST_VERSION, LedgerRow, RowBlock, RowColumns, joined_texts
@@ -382,7 +381,7 @@ class _SnapshotLoader:
         for block in self._blocks:
             for offset in block.offsets_with(REVERSAL):
                 if block.links[offset] in reversals:
-                    transfers.count_reversed_refund(transfers.ledger_row(block.links[offset]), block.amounts[offset])
+                    transfers.recount_reversed_refund(block.links[offset], block.amounts[offset])
                 reversals.add(block.first + offset)
 
     def _check_accounts_of_transfers(self) -> None:
@@ -455,7 +454,6 @@ class _SnapshotLoader:
         This also rebuilds each account's list of rows. Returns the segment boundaries with their balances.
         """
         head = self._head
-        histories = self._tables.histories
         accounts = self._tables.accounts
         self._tables.transfers.base = head.boundaries[0].row
         self._tables.transfers.base_segment = head.boundaries[0].number
@@ -472,10 +470,8 @@ class _SnapshotLoader:
                     )
                 )
             # Blocks before the first boundary are not replayed, because the opening balances already include them.
-            if boundaries and native.IS_COMPILED:
-                native.applying.replay(self._tables, block)
-            elif boundaries:
-                histories.replay(block)
+            if boundaries:
+                self._tables.replay(block)
         now = accounts.view()
         group_size = accounts.details.group_accounts
         groups = self._layout.accounts.groups

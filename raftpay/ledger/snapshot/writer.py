@@ -140,8 +140,8 @@ class LedgerSnapshot:
         )
         # Copy the data that changes in place. Everything else is append-only, or is copied before it changes.
         self._pendings = PendingTable(0)
-        self._pendings.statuses = pendings.statuses[:]
-        self._pendings.slots = pendings.slots[:]
+        self._pendings.statuses[:] = pendings.statuses
+        self._pendings.slots[:] = pendings.slots
         self._access = [*tables.access.values()]
         self._settings = tables.settings.values.copy()
         self._reversed_amounts = [] if self._v4_start else transfers.reversed_amounts.shared_parts()

@@ -1,5 +1,5 @@
 """The index of the ledger's rows in memory that touched each account. ledger_tables.py adds every new transfer and
-expiry to it, and the queries use it to list an account's transfers and to compute its past balances.
+expiry to its `RowLists`, and the queries use it to list an account's transfers and compute its past balances.
 
 An account's *history* lists its row numbers, plus a checkpoint of its four balances after every CHECKPOINT_ROWS-th row.
 Other past balances are recomputed from a checkpoint, or from the current balances. That takes 18 bytes per transfer
@@ -10,94 +10,20 @@ an active account at its next checkpoint. The histories that have only dead rows
 may be hundreds of thousands of them.
 """
 
-from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from typing import Final
 
-from raftpay import native
-from raftpay.ledger.flags import EXPIRY, KINDS, NOTE
-from raftpay.ledger.row import RowBlock, balance_change
-from raftpay.ledger.sealed_history import BalanceColumns, Balances
+from raftpay.ledger.flags import EXPIRY
+from raftpay.ledger.row import RowBlock
+from raftpay.ledger.sealed_history import Balances
 from raftpay.ledger.tables.accounts import Accounts
+from raftpay.ledger.tables.row_lists import RowLists
 from raftpay.ledger.tables.row_store import RowStore
 
 CHECKPOINT_ROWS: Final = 32
-# `count & CHECKPOINT_MASK` equals `count % CHECKPOINT_ROWS` at half the cost, and is computed twice per transfer.
+# `count & CHECKPOINT_MASK` equals `count % CHECKPOINT_ROWS` at half the cost.
 CHECKPOINT_MASK: Final = CHECKPOINT_ROWS - 1
-
-
-class RowLists:
-    """Stores the histories of the accounts that have one. native/tables/histories.pxi has a compiled version.
-
-    The two versions may keep different dead rows. `base` is always RowStore.base.
-    """
-
-    def __init__(self, balances: BalanceColumns) -> None:
-        self._balances = balances
-        self._rows: dict[int, array[int]] = {}
-        # For each account, a flat array of its four balances after its 32nd, 64th, ... row.
-        self.checkpoints: dict[int, array[int]] = {}
-        # The accounts that the current pass of `trim` has yet to visit.
-        self._untrimmed: list[int] = []
-
-    def __len__(self) -> int:
-        """Return how many accounts have a history."""
-        return len(self._rows)
-
-    def __getitem__(self, account: int) -> "array[int]":
-        """Return the ascending numbers of the account's rows, of which the first may be dead.
-
-        The array must not be changed, and is valid only until the next command.
-        """
-        return self._rows.get(account) or array("q")
-
-    def add(self, account: int, row: int, base: int) -> None:
-        """Add a row to an account's history. The account's balances must already include the row."""
-        rows = self._rows.get(account)
-        if rows is None:
-            rows = self._rows[account] = array("q")
-        rows.append(row)
-        if not len(rows) & CHECKPOINT_MASK:
-            self._checkpoint(account, rows, base)
-
-    def _checkpoint(self, account: int, rows: "array[int]", base: int) -> None:
-        """Remove dead rows, and store the account's balances unless it has too few rows for a checkpoint afterwards."""
-        dead = bisect_left(rows, base)
-        if dead and len(rows) == CHECKPOINT_ROWS:
-            # The account has no checkpoint that must stay aligned with its rows, so remove all the dead rows.
-            del rows[:dead]
-            return
-        checkpoints = self.checkpoints.setdefault(account, array("q"))
-        checkpoints.extend(column[account] for column in self._balances)
-        # Remove dead rows in multiples of CHECKPOINT_ROWS, so that the remaining checkpoints stay aligned. Each
-        # checkpoint takes four numbers.
-        del rows[: dead & ~CHECKPOINT_MASK], checkpoints[: dead // CHECKPOINT_ROWS * 4]
-
-    def roll_back(self, account: int) -> None:
-        """Remove the account's last row."""
-        rows = self._rows[account]
-        if not len(rows) & CHECKPOINT_MASK:
-            del self.checkpoints[account][-4:]
-            if not self.checkpoints[account]:
-                del self.checkpoints[account]
-        rows.pop()
-
-    @property
-    def untrimmed(self) -> int:
-        """Return how many histories the current pass of `trim` has yet to visit."""
-        return len(self._untrimmed)
-
-    def begin_trimming(self) -> None:
-        self._untrimmed = list(self._rows)
-
-    def trim(self, count: int, base: int) -> None:
-        """Visit up to `count` more histories, and remove those that have only dead rows."""
-        for _ in range(min(count, len(self._untrimmed))):
-            account = self._untrimmed.pop()
-            if not (rows := self._rows[account]) or rows[-1] < base:
-                del self._rows[account]
-                self.checkpoints.pop(account, None)
 
 
 class AccountHistories:
@@ -108,35 +34,9 @@ class AccountHistories:
     def __init__(self, accounts: Accounts, transfers: RowStore) -> None:
         self._accounts = accounts
         self._transfers = transfers
-        self.rows = (native.applying.RowLists if native.IS_COMPILED else RowLists)(accounts.balance_columns())
+        self.rows = RowLists(accounts, CHECKPOINT_ROWS)
         # The value that RowStore.base had when the last pass of `trim` began.
         self._trimmed_base = transfers.base
-
-    def add(self, row: int, *, debit: int, credit: int) -> None:
-        """Add a row to the histories of its two accounts. Their balances must already include the row."""
-        self.rows.add(debit, row, self._transfers.base)
-        self.rows.add(credit, row, self._transfers.base)
-
-    def replay(self, block: RowBlock) -> None:
-        """Apply a block of transfer rows to the accounts' balances and row lists, while a snapshot is loaded."""
-        debits_pending, debits_posted, credits_pending, credits_posted = self._accounts.balance_columns()
-        columns = (block.debits, block.credits, block.flags, block.amounts, block.target_amounts)
-        for row, (debit, credit, flags, amount, reserved) in enumerate(zip(*columns, strict=True), block.first):
-            if flags == NOTE:  # A note moves no money, and is in no account's history.
-                continue
-            # Views of earlier moments need an account's old values, so it is saved before any change (accounts.py).
-            self._accounts.save(debit)
-            self._accounts.save(credit)
-            # A row with none of the flags in KINDS is an ordinary payment, which only adds to the posted balances.
-            if flags & KINDS:
-                pending, posted = balance_change(flags, amount, reserved)
-                debits_pending[debit] += pending
-                credits_pending[credit] += pending
-            else:
-                posted = amount
-            debits_posted[debit] += posted
-            credits_posted[credit] += posted
-            self.add(row, debit=debit, credit=credit)
 
     def trim(self, count: int) -> None:
         """Look at up to `count` more histories, and remove those whose rows are on disk. Call only between commands."""

@@ -11,16 +11,16 @@ of its holds have ended, a copy without those holds replaces it. Small neighbour
 """
 
 from array import array
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from heapq import heapify, heappop, heappush
 from typing import Final
 
-from raftpay import native
 from raftpay.ledger.flags import PENDING, POST, VOID
 from raftpay.ledger.records import PendingStatus
 from raftpay.ledger.row import LedgerRow, RowColumns, join_columns
-from raftpay.native.cells import selected
+from raftpay.ledger.row_arithmetic import expiry
+from raftpay.ledger.row_cells import RowCells
+from raftpay.native import cells
 
 EXPIRIES_PER_COMMAND_MAX: Final = 1000
 NANOSECONDS: Final = 10**9
@@ -30,10 +30,15 @@ POSTED: Final = 1
 VOIDED: Final = 2
 EXPIRED: Final = 3
 STATUS_NAMES: Final[tuple[PendingStatus, ...]] = ("pending", "posted", "voided", "expired")
+# holds.pxd gives this copy a C type, which would hide the name from other modules.
+_OPEN: Final = PENDING_OPEN
 
 # Ended holds stay in the expiry heap until they reach the top. To bound that waste, they are removed whenever it
 # has more than 2 * open holds + _STALE_SLACK entries.
 _STALE_SLACK: Final = 1024
+# One call of `drop_ended` visits this many entries. That is several times as many as a command can add, and takes a few
+# milliseconds.
+_DEADLINES_AT_ONCE: Final = 65_536
 # Neighbouring parts of the retained holds are joined if they have at most this many holds together, because the columns
 # of even the smallest part take more than two kilobytes.
 _JOINED_HOLDS_MAX: Final = 512
@@ -46,12 +51,7 @@ NEVER: Final = 0
 
 def expiry_of(pending: LedgerRow) -> int:
     """Return when the hold expires, in nanoseconds since the epoch, or NEVER."""
-    # Only a row that continues a changed hold stores its deadline. For any other, it follows from the timeout.
-    return pending.expires_at or deadline(pending.timestamp, pending.timeout_s)
-
-
-def deadline(time: int, timeout_s: int) -> int:
-    return time + timeout_s * NANOSECONDS if timeout_s else NEVER
+    return expiry(pending.expires_at, pending.timestamp, pending.timeout_s)
 
 
 def status_after(flags: int) -> int:
@@ -66,62 +66,143 @@ def place_of(slots: "array[int]", slot: int) -> int:
 
     `slots` is PendingTable.slots. If it is [3, 7, 10], the statuses are those of the holds 3, 7, 10, 11, 12 and so on.
     """
-    if slot >= slots[-1]:
-        return len(slots) - 1 + slot - slots[-1]
-    place = bisect_left(slots, slot)
-    return place if slots[place] == slot else -1
+    listed = cells.size(slots) - 1
+    first_consecutive = cells.get64(slots, listed)
+    if slot >= first_consecutive:
+        return listed + slot - first_consecutive
+    place = cells.search(slots, slot)
+    return place if place >= 0 and cells.get64(slots, place) == slot else -1
 
 
 class Deadlines:
-    """A heap of (deadline in nanoseconds, hold number). Ended holds are removed only when they reach the top.
+    """A binary heap of (deadline in nanoseconds, hold number). Ended holds stay in it until they reach the top.
 
     It shares the arrays `statuses` and `slots` with its PendingTable.
     """
 
     def __init__(self, statuses: "array[int]", slots: "array[int]") -> None:
-        self._statuses = statuses
-        self._slots = slots
-        self._heap: list[tuple[int, int]] = []
+        self._statuses = cells.checked(statuses, "B")
+        self._slots = cells.checked(slots, "q")
+        # Each entry takes two cells. The entry `place` is not later than the entries 2 * place + 1 and 2 * place + 2.
+        self._heap = array("q")
+        # `drop_ended` continues before this entry.
+        self._unvisited = 0
 
     def __len__(self) -> int:
-        return len(self._heap)
+        return self._count()
 
     def add(self, at: int, slot: int) -> None:
-        heappush(self._heap, (at, slot))
+        cells.push64(self._heap, at)
+        cells.push64(self._heap, slot)
+        self._put(self._risen(self._count() - 1, at, slot), at, slot)
 
     def roll_back(self, slot: int) -> None:
-        """Undo the last `add`, which added the hold `slot`, by reversing the swaps that `heappush` made."""
-        heap = self._heap
-        moved = heap.pop()
-        place = len(heap)
-        while moved[1] != slot:
+        """Undo the last `add`, which added the hold `slot`."""
+        # The entry has risen from the end, and those in its way went down a level. Move each of them up again.
+        place = self._count() - 1
+        moved_at, moved_slot = self._at(place), self._slot(place)
+        cells.shorten(self._heap, 2)
+        while moved_slot != slot:
             assert place
             place = (place - 1) // 2
-            moved, heap[place] = heap[place], moved
+            above_at, above_slot = self._at(place), self._slot(place)
+            self._put(place, moved_at, moved_slot)
+            moved_at, moved_slot = above_at, above_slot
 
     def first(self) -> tuple[int, int] | None:
-        """Return (deadline, hold number) of the open hold that expires next, or None.
+        """Return (deadline, hold number) of the open hold that expires next, or None. Call only outside a chain."""
+        return (self._at(0), self._slot(0)) if self._has_open() else None
 
-        Call this only outside a linked chain. It removes ended holds from the heap, and a rollback could reopen one.
-        """
-        while self._heap and not self._is_open(self._heap[0]):
-            heappop(self._heap)
-        return self._heap[0] if self._heap else None
+    def first_due(self, time: int) -> int:
+        """Return the number of the open hold that expires next, or -1 unless it is due. Call only outside a chain."""
+        return self._slot(0) if self._has_open() and self._at(0) <= time else -1
 
-    def due(self, time: int, start: int = 0, end: int = 1 << 62) -> list[tuple[int, int]]:
+    def due(self, time: int, start: int, end: int) -> list[tuple[int, int]]:
         """Return (deadline, hold number) of the open holds that are due at `time`, earliest first.
 
-        Only the heap's entries from index `start` to `end` are examined. By default, that is all of them.
+        Only the heap's entries from index `start` to `end` are examined.
         """
-        return sorted(entry for entry in self._heap[start:end] if entry[0] <= time and self._is_open(entry))
+        entries = []
+        for place in range(start, min(end, self._count())):
+            if self._at(place) <= time and self._is_open(place):
+                entries.append((self._at(place), self._slot(place)))
+        return sorted(entries)
 
     def drop_ended(self) -> None:
-        self._heap = list(filter(self._is_open, self._heap))
-        heapify(self._heap)
+        """Remove the ended holds among the next _DEADLINES_AT_ONCE entries, going from the heap's end to its top."""
+        if not 0 < self._unvisited <= self._count():
+            self._unvisited = self._count()
+        for _ in range(_DEADLINES_AT_ONCE):
+            if not self._unvisited:
+                break
+            if self._is_open(self._unvisited - 1):
+                self._unvisited -= 1
+            else:
+                self._remove(self._unvisited - 1)
+                self._unvisited = min(self._unvisited, self._count())
 
-    def _is_open(self, entry: tuple[int, int]) -> bool:
-        place = place_of(self._slots, entry[1])
-        return place >= 0 and self._statuses[place] == PENDING_OPEN
+    def _has_open(self) -> bool:
+        """Remove ended holds from the top, and return whether a hold is left. A rollback could reopen such a hold."""
+        while self._count() and not self._is_open(0):
+            self._remove(0)
+        return self._count() > 0
+
+    def _is_open(self, place: int) -> bool:
+        status_place = place_of(self._slots, self._slot(place))
+        return status_place >= 0 and cells.get8(self._statuses, status_place) == _OPEN
+
+    def _remove(self, place: int) -> None:
+        """Replace the entry by the last one, and move that up or down to where it belongs."""
+        last = self._count() - 1
+        at, slot = self._at(last), self._slot(last)
+        cells.shorten(self._heap, 2)
+        if place < last:
+            self._put(self._sunk(self._risen(place, at, slot), at, slot), at, slot)
+
+    def _risen(self, gap: int, at: int, slot: int) -> int:
+        """Move the gap up past the entries that are later than the given one, and return where it ends."""
+        heap = self._heap
+        while gap and _is_earlier(at, slot, heap, (gap - 1) // 2):
+            _copy_entry(heap, (gap - 1) // 2, gap)
+            gap = (gap - 1) // 2
+        return gap
+
+    def _sunk(self, gap: int, at: int, slot: int) -> int:
+        """Move the gap down past the entries that are earlier than the given one, and return where it ends."""
+        heap, count = self._heap, self._count()
+        while 2 * gap + 1 < count:
+            below = 2 * gap + 1
+            if below + 1 < count:
+                below += _is_earlier(cells.get64(heap, 2 * below + 2), cells.get64(heap, 2 * below + 3), heap, below)
+            if _is_earlier(at, slot, heap, below):
+                break
+            _copy_entry(heap, below, gap)
+            gap = below
+        return gap
+
+    def _put(self, place: int, at: int, slot: int) -> None:
+        cells.put64(self._heap, 2 * place, at)
+        cells.put64(self._heap, 2 * place + 1, slot)
+
+    def _count(self) -> int:
+        return cells.size(self._heap) // 2
+
+    def _at(self, place: int) -> int:
+        return cells.get64(self._heap, 2 * place)
+
+    def _slot(self, place: int) -> int:
+        return cells.get64(self._heap, 2 * place + 1)
+
+
+def _is_earlier(at: int, slot: int, heap: "array[int]", place: int) -> bool:
+    """Return whether (at, slot) comes before the heap's entry `place`."""
+    other_at = cells.get64(heap, 2 * place)
+    return at < other_at or (at == other_at and slot < cells.get64(heap, 2 * place + 1))
+
+
+def _copy_entry(heap: "array[int]", source: int, destination: int) -> None:
+    cells.put64(heap, 2 * destination, cells.get64(heap, 2 * source))
+    cells.put64(heap, 2 * destination + 1, cells.get64(heap, 2 * source + 1))
 
 
 class PendingTable:
@@ -131,8 +212,6 @@ class PendingTable:
     then derives it from the post, void or expiry. Before that version, all statuses are in the digest and stay in
     memory.
     """
-
-    __slots__ = ("deadlines", "empty_holds", "open_count", "prefetched", "slots", "statuses")
 
     def __init__(self, first_slot: int) -> None:
         # `statuses` has one entry per hold in memory. An entry changes once, from PENDING_OPEN to its final value.
@@ -147,38 +226,44 @@ class PendingTable:
         # the account, because they can still be raised.
         self.empty_holds: dict[int, int] = {}
         # The expiry queue contains every open hold that has a timeout.
-        self.deadlines = (native.applying.Deadlines if native.IS_COMPILED else Deadlines)(self.statuses, self.slots)
+        self.deadlines = Deadlines(self.statuses, self.slots)
 
     @property
     def next_slot(self) -> int:
-        return self.slots[-1] + len(self.statuses) - (len(self.slots) - 1)
+        return self._next_slot()
+
+    def _next_slot(self) -> int:
+        listed = cells.size(self.slots) - 1
+        return cells.get64(self.slots, listed) + cells.size(self.statuses) - listed
 
     def open(self, expires_at: int) -> int:
         """Register a new open hold, and return its slot number."""
-        slot = self.next_slot
-        self.statuses.append(PENDING_OPEN)
+        slot = self._next_slot()
+        cells.push8(self.statuses, _OPEN)
         self.open_count += 1
         if expires_at:
             self.deadlines.add(expires_at, slot)
         return slot
 
-    def roll_back_open(self, pending: LedgerRow) -> None:
-        status = self.statuses.pop()
-        assert status == PENDING_OPEN
-        # Every hold with a deadline has a timeout. A row that continues a hold gets the remaining seconds, rounded up.
-        if pending.timeout_s:
-            self.deadlines.roll_back(pending.link)
+    def roll_back_open(self, slot: int, expires_at: int) -> None:
+        """Undo the last `open`."""
+        assert slot == self._next_slot() - 1
+        assert self.is_open(slot)
+        cells.shorten(self.statuses, 1)
+        if expires_at:
+            self.deadlines.roll_back(slot)
         self.open_count -= 1
 
-    def end(self, slot: int, status: int) -> None:
+    def end(self, slot: int, flags: int) -> None:
+        """End an open hold by a post, void or expiry with these flags."""
         assert self.is_open(slot)
-        self.statuses[place_of(self.slots, slot)] = status
+        cells.put8(self.statuses, place_of(self.slots, slot), status_after(flags))
         self.open_count -= 1
 
     def roll_back_end(self, slot: int) -> None:
         """Reopen a hold whose post or void is rolled back. Its deadline is still in the expiry queue."""
         assert self.status(slot) in (POSTED, VOIDED)
-        self.statuses[place_of(self.slots, slot)] = PENDING_OPEN
+        cells.put8(self.statuses, place_of(self.slots, slot), _OPEN)
         self.open_count += 1
 
     def count_empty_hold(self, debit: int, credit: int, step: int) -> None:
@@ -189,16 +274,21 @@ class PendingTable:
 
     def status(self, slot: int) -> int:
         """Return the status of a hold that is in memory or has been prefetched from disk."""
-        status = self.try_status(slot)
-        return self.prefetched[slot] if status is None else status
+        place = place_of(self.slots, slot)
+        return self.prefetched[slot] if place < 0 else cells.get8(self.statuses, place)
 
     def try_status(self, slot: int) -> int | None:
         """Return the hold's status, or None if the status has left memory, which happens only to ended holds."""
         place = place_of(self.slots, slot)
-        return None if place < 0 else self.statuses[place]
+        return None if place < 0 else cells.get8(self.statuses, place)
 
     def is_open(self, slot: int) -> bool:
-        return self.try_status(slot) == PENDING_OPEN
+        place = place_of(self.slots, slot)
+        return place >= 0 and cells.get8(self.statuses, place) == _OPEN
+
+    def prefetch(self, slot: int) -> None:
+        """Give a hint for the hold's status."""
+        cells.prefetch(self.statuses, place_of(self.slots, slot))
 
     def open_slots(self, last: int) -> Iterator[int]:
         """Yield the numbers of the open holds below `last`. Call this only if all statuses are still in memory."""
@@ -225,12 +315,15 @@ class PendingTable:
             self.statuses[start:end] = array("B", statuses)
             self.slots[start:end] = kept
 
-    def open_among(self, cells: RowColumns) -> bytearray:
+    def open_among(self, columns: RowColumns) -> bytearray:
         """Return one byte for each row: 1 if the row is an open hold, and otherwise 0."""
-        if native.IS_COMPILED:
-            return native.applying.open_among(cells, self.statuses, self.slots)
-        rows = zip(cells.flags, cells.links, strict=True)
-        return bytearray(bool(flags & PENDING) and self.is_open(slot) for flags, slot in rows)
+        flags = cells.checked(columns.flags, "H")
+        links = cells.checked(columns.links, "q")
+        are_open = bytearray(cells.size(flags))
+        for place in range(cells.size(flags)):
+            if cells.get16(flags, place) & PENDING and self.is_open(cells.get64(links, place)):
+                are_open[place] = 1
+        return are_open
 
     def tidy(self) -> None:
         """Remove ended holds from the expiry queue if they far outnumber the open ones. Call only between commands."""
@@ -250,11 +343,10 @@ class RetainedPart:
     `rows` has their row numbers, and `cells.links` their hold numbers.
     """
 
-    __slots__ = ("cells", "rows")
-
-    def __init__(self, rows: "array[int]", cells: RowColumns) -> None:
-        self.rows = rows
-        self.cells = cells
+    def __init__(self, rows: "array[int]", columns: RowColumns) -> None:
+        self.rows = cells.checked(rows, "q")
+        self.cells = columns
+        self.row_cells = RowCells(columns, 0)
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -262,23 +354,27 @@ class RetainedPart:
     def ledger_row(self, place: int) -> LedgerRow:
         return self.cells.at(place, self.rows[place])
 
+    def place_of_row(self, row: int) -> int:
+        """Return the place of the hold with this row number, which must be in this part."""
+        place = cells.search(self.rows, row)
+        assert cells.get64(self.rows, place) == row
+        return place
+
     def only(self, is_kept: Sequence[int]) -> "RetainedPart":
         """Return a copy with only those holds whose entry in `is_kept` is 1."""
-        return RetainedPart(selected(self.rows, bytes(is_kept)), self.cells.only(is_kept))
+        return RetainedPart(cells.selected(self.rows, bytes(is_kept)), self.cells.only(is_kept))
 
 
 class RetainedHolds:
     """Keeps open holds in memory after their blocks of transfer rows are freed."""
-
-    __slots__ = ("_open_counts", "_parts", "first_rows", "first_slots", "shrinks", "thinned")
 
     def __init__(self) -> None:
         self._parts: list[RetainedPart] = []
         # For each part, how many of its holds are still open.
         self._open_counts: list[int] = []
         # The first row number and first hold number that each part had when it was added, for binary search.
-        self.first_rows: list[int] = []
-        self.first_slots: list[int] = []
+        self.first_rows = array("q")
+        self.first_slots = array("q")
         # The indexes of the parts in which holds have ended since the last `shrink`.
         self.thinned: set[int] = set()
         # Counts the removals of ended holds, so that a suspended query can notice that rows have left memory.
@@ -311,7 +407,7 @@ class RetainedHolds:
         """Join the part `number` with the following one, if both exist and are small."""
         if not 0 <= number < len(self._parts) - 1:
             return
-        part, following = self._parts[number : number + 2]
+        part, following = self._parts[number], self._parts[number + 1]
         if len(part) + len(following) <= _JOINED_HOLDS_MAX:
             self._parts[number] = RetainedPart(part.rows + following.rows, join_columns((part.cells, following.cells)))
             self._open_counts[number] += self._open_counts[number + 1]
@@ -321,28 +417,29 @@ class RetainedHolds:
         for column in (self._parts, self._open_counts, self.first_rows, self.first_slots):
             del column[number]
 
+    def part_of_row(self, row: int) -> RetainedPart:
+        """Return the part with the hold that has this row number, which must be among the retained holds."""
+        return self._parts[cells.search(self.first_rows, row)]
+
     def of_row(self, row: int) -> LedgerRow:
-        """Return the hold with this row number, which must be among the retained holds."""
-        cells, place = self.place_of_row(row)
-        return cells.at(place, row)
+        part = self.part_of_row(row)
+        return part.ledger_row(part.place_of_row(row))
 
     def place_of_row(self, row: int) -> tuple[RowColumns, int]:
         """Return the columns that have the retained hold with this row number, and its place in them."""
-        part = self._parts[bisect_right(self.first_rows, row) - 1]
-        place = bisect_left(part.rows, row)
-        assert part.rows[place] == row
-        return part.cells, place
+        part = self.part_of_row(row)
+        return part.cells, part.place_of_row(row)
 
-    def of_slot(self, slot: int) -> LedgerRow:
-        """Return the hold with this slot number, which must be among the retained holds."""
-        part = self._parts[bisect_right(self.first_slots, slot) - 1]
-        place = bisect_left(part.cells.links, slot)
-        assert part.cells.links[place] == slot
-        return part.ledger_row(place)
+    def row_of_slot(self, slot: int) -> int:
+        """Return the row number of the hold with this slot number, which must be among the retained holds."""
+        part = self._parts[cells.search(self.first_slots, slot)]
+        place = cells.search(part.cells.links, slot)
+        assert part.row_cells.link(place) == slot
+        return cells.get64(part.rows, place)
 
     def note_ended(self, slot: int, count: int) -> None:
         """Record that `count` holds have ended in the same part as hold number `slot`. A rollback passes -1."""
-        number = bisect_right(self.first_slots, slot) - 1
+        number = cells.search(self.first_slots, slot)
         self._open_counts[number] -= count
         self.thinned.add(number)
 

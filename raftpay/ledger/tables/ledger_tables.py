@@ -1,8 +1,7 @@
-"""`LedgerTables`, which owns all tables of the ledger and is the only Python code that moves balances.
+"""`LedgerTables`, which owns all tables of the ledger and is the only code that moves balances.
 
 The modules in rules/ make all checks, and then call `enter`, which adds a row and never refuses. `roll_back_to` undoes
-rows in reverse order, so a linked chain needs no separate undo log. native/tables/rows.pxi makes the same changes to
-the same tables in compiled code.
+rows in reverse order, so a linked chain needs no separate undo log.
 
 A *row* is a transfer, the expiry of a hold, or a note of another event (row.py). A *linked chain* is a run of transfers
 or accounts that succeed or fail together. A hold's rows never change, so an adjustment or a partial capture ends the
@@ -12,18 +11,16 @@ hold's current row and adds a *successor*, a new row that reserves the rest (sys
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from raftpay.ledger.days import Calendar, day_number
-from raftpay.ledger.fields import encode_metadata
+from raftpay.ledger import row_arithmetic, system_rows
+from raftpay.ledger.days import Calendar
+from raftpay.ledger.events import Event
 from raftpay.ledger.flags import (
-    CLOSED,
-    CLOSING,
     CLOSING_CREDIT,
     CLOSING_DEBIT,
     ENDING,
     EXPIRY,
     FORCED,
     IMPORTED,
-    KINDS,
     LIMITS_CREDITS,
     LIMITS_DEBITS,
     LINKED,
@@ -33,35 +30,30 @@ from raftpay.ledger.flags import (
     POST,
     REVERSAL,
     SUCCESSOR,
-    TAKE_REST,
     UNLIMITED,
     VOID,
 )
 from raftpay.ledger.results import NO_REFUSAL, Refusal
-from raftpay.ledger.row import NO_LINK, LedgerRow, balance_change
-from raftpay.ledger.system_rows import (
-    NoteDetails,
-    NoteKind,
-    encode_note_details,
-    hold_id,
-    is_successor,
-    next_successor_id,
-)
+from raftpay.ledger.row import NO_LINK, RowBlock
+from raftpay.ledger.row_cells import Row, RowCells
+from raftpay.ledger.system_rows import NoteDetails, NoteKind, encode_note_details
 from raftpay.ledger.tables.account_histories import AccountHistories
 from raftpay.ledger.tables.accounts import Accounts
-from raftpay.ledger.tables.holds import EXPIRIES_PER_COMMAND_MAX, NANOSECONDS, PendingTable, deadline, status_after
+from raftpay.ledger.tables.holds import EXPIRIES_PER_COMMAND_MAX, NANOSECONDS, PendingTable
 from raftpay.ledger.tables.row_store import RowStore
 from raftpay.ledger.tables.settings import SettingsTable
-from raftpay.ledger.types import Access, Account, Transfer
+from raftpay.ledger.types import Access
+from raftpay.native import cells
 
 # The keys of two replicated settings (settings.py), in which the ledger records facts about itself.
 _USES_CARDS: Final = "ledger/cards"
 _VERSION_MIN: Final = "ledger/version_min"
 
-# Expiry rows are added with this placeholder transfer, because no client sends an expiry.
-_EXPIRY_EVENT: Final = Transfer("", "", "", None, flags=EXPIRY)
 # `count_work` calls the `on_progress` listeners once in this many calls.
 _STEPS_PER_PROGRESS: Final = 128
+# `replay` gives hints for the accounts of the row that lies this far ahead.
+_AHEAD: Final = 12
+_TRANSACTION: Final = NoteKind.TRANSACTION
 
 
 class Version4Start(NamedTuple):
@@ -74,25 +66,6 @@ class Version4Start(NamedTuple):
 class LedgerTables:
     """Owns every table of the ledger. Between commands, debits equal credits in each currency, pending and posted."""
 
-    __slots__ = (
-        "access",
-        "accounts",
-        "caller",
-        "evicts_outcomes",
-        "failed_ids",
-        "histories",
-        "on_progress",
-        "pendings",
-        "prefix",
-        "settings",
-        "spends_ids",
-        "steps",
-        "transaction_id",
-        "transfers",
-        "v4_start",
-        "volume",
-    )
-
     def __init__(self, first_number: int = 0) -> None:
         # The access list by caller name, including callers whose access has been revoked.
         self.access: dict[str, Access] = {}
@@ -100,6 +73,7 @@ class LedgerTables:
         self.accounts = Accounts()
         self.transfers = RowStore(first_number)
         self.histories = AccountHistories(self.accounts, self.transfers)
+        self.row_lists = self.histories.rows
         self.pendings = PendingTable(first_number)
         # The transfer ids that were refused and can never be used again, with the reasons. This covers only the blocks
         # in memory, plus any older ids that were read from disk for the current command.
@@ -119,11 +93,15 @@ class LedgerTables:
         # `steps` counts the calls of `count_work`. The listeners let a node keep Raft alive during a long command.
         self.steps = 0
         self.on_progress: list[Callable[[], None]] = []
+        # These are filled in again and again: a row that this class adds or undoes by itself, and that row's target.
+        self._row = Row()
+        self._target = Row()
 
     def count_work(self) -> None:
         """Count one unit of work, and periodically call the `on_progress` listeners. The count is not replicated."""
         self.steps += 1
-        if not self.steps % _STEPS_PER_PROGRESS:
+        if self.steps == _STEPS_PER_PROGRESS:
+            self.steps = 0
             self.report_progress()
 
     def report_progress(self) -> None:
@@ -138,7 +116,7 @@ class LedgerTables:
 
     @property
     def calendar(self) -> Calendar:
-        return Calendar.of(self.settings.values)
+        return self.settings.calendar
 
     @property
     def has_reached_version_4(self) -> bool:
@@ -155,7 +133,7 @@ class LedgerTables:
         The setting is part of the digest, so every node must store it at the same entry. A ledger that has any setting
         never goes back to an older command version (`Ledger.version_min`).
         """
-        if not self.uses_cards:
+        if _USES_CARDS not in self.settings.values:
             self.settings.put(_USES_CARDS, b"yes")
 
     @property
@@ -168,14 +146,10 @@ class LedgerTables:
         if version > self.required_version:
             self.settings.put(_VERSION_MIN, b"%d" % version)
 
-    @property
-    def first_row_of_new_accounts(self) -> int:
-        """Return the value that an account gets in `Accounts.first_rows` if it is opened now."""
-        # That column says how many rows the ledger had when each account was opened. It is 0 before command version 4.
-        return 0 if self.v4_start is None else len(self.transfers)
-
-    def open_account(self, event: Account, created_at: int) -> None:
-        self.accounts.add(event, created_at, caller=self.caller, first_row=self.first_row_of_new_accounts)
+    def open_account(self, event: Event, created_at: int) -> None:
+        # `first_rows` says how many rows the ledger had when each account was opened. It is 0 before command version 4.
+        first_row = 0 if self.v4_start is None else self.transfers.end_row()
+        self.accounts.open(event, created_at, self.caller, first_row)
 
     def roll_back_accounts_to(self, count: int) -> None:
         while len(self.accounts) > count:
@@ -192,256 +166,194 @@ class LedgerTables:
             self.transfers.open.failed.append(transfer_id)
             self.transfers.open.refusals.append(refusal)
 
-    def enter(
-        self,
-        event: Transfer,
-        *,
-        debit: int,
-        credit: int,
-        amount: int,
-        timestamp: int,
-        code: int,
-        target: LedgerRow | None = None,
-        hold_total: int = 0,
-        expires_at: int = 0,
-    ) -> None:
-        """Add the row of a transfer that has passed all checks, or of an expiry, and move the balances. Cannot fail.
+    # Adding rows. Nothing here can fail.
 
-        `debit` and `credit` are account numbers, and `amount` is what actually moves. `target` is the transfer being
-        posted, voided, reversed or expired. If the new row reserves the rest of a hold, `target` is that hold.
-        An adjustment and a successor have a `hold_total`: what was captured plus what is still reserved. `expires_at`
-        is a successor's deadline in nanoseconds, or PARTIAL_REFUND_MARK in some reversals. Otherwise both are 0.
+    def enter(self, row: Row, target: Row | None) -> None:
+        """Add the row of a transfer that has passed all checks, or of an expiry, and move the balances.
+
+        `target` is the transfer being posted, voided, reversed or expired. This fills in the row's number, its link,
+        its transaction, and its target's id and amount.
         """
-        transfers = self.transfers
-        accounts = self.accounts
-        # TAKE_REST asked the rules to compute the amount. The row stores that amount, and not the flag.
-        flags = event.flags & ~TAKE_REST
-        block = transfers.open
-        row = block.first + len(block.ids)
-        link = NO_LINK
-        target_id = ""
-        target_amount = 0
-        assert debit != credit
-        assert amount >= 0
-        # Existing views of the accounts must keep seeing the values from before this change (account_views.py).
-        accounts.save(debit)
-        accounts.save(credit)
-        # KINDS has the flags of a hold, a capture, a void, an expiry and a reversal. Any other row is a plain payment.
-        if flags & KINDS:
-            if target is not None and not flags & PENDING:
-                _assert_fits_target(target, flags, debit, credit, amount)
-                target_id, target_amount = target.id, target.amount
-            link = self._update_holds_and_refunds(
-                row, flags, amount, expires_at or deadline(timestamp, event.timeout_s), target
-            )
-            self._move(debit, credit, balance_change(flags, amount, target_amount))
-            if step := _change_in_empty_holds(flags, amount, target_amount):
-                self.pendings.count_empty_hold(debit, credit, step)
+        assert row.debit != row.credit
+        assert row.amount >= 0
+        row.row = self.transfers.end_row()
+        row.transaction_id = self.transaction_id
+        if target is None:
+            row.target_id = ""
+            row.target_amount = 0
+            row.link = self._open_hold(row) if row.flags & PENDING else NO_LINK
         else:
-            self._move(debit, credit, (0, amount))
+            row.target_id = target.id
+            row.target_amount = target.amount
+            row.link = target.row
+            self._update_target(row, target)
+        self._move(row, 1)
         # A row that is forced, or that ends or continues a hold, may leave an account beyond its limit.
-        if amount and not flags & UNLIMITED:
-            self._assert_within_limits(debit, credit)
-        self._register_row(row, event.id, flags, timestamp)
-        block.ids.append(event.id)
-        block.references.append(event.reference)
-        block.target_ids.append(target_id)
-        block.debits.append(debit)
-        block.credits.append(credit)
-        block.amounts.append(amount)
-        block.timestamps.append(timestamp)
-        block.codes.append(code)
-        block.flags.append(flags)
-        block.links.append(link)
-        block.target_amounts.append(target_amount)
-        block.timeouts.append(event.timeout_s)
-        block.callers.append(target.caller if target is not None and flags & PENDING else self.caller)
-        inherited_metadata = "" if target is None or flags == EXPIRY else target.metadata
-        block.metadata.append(encode_metadata(event.metadata) or inherited_metadata)
-        block.transaction_ids.append(self.transaction_id)
-        block.value_dates.append(day_number(event.value_date) if event.value_date else 0)
-        block.hold_totals.append(hold_total)
-        block.deadlines.append(expires_at)
-        block.pad()
-        self.volume += amount
-        if flags & CLOSING:
-            self._set_closed(flags, debit, credit, is_closed=True)
-        elif target is not None and flags & (VOID | EXPIRY):
-            self._set_closed(target.flags, debit, credit, is_closed=False)
-        self.histories.add(row, debit=debit, credit=credit)
+        if row.amount and not row.flags & UNLIMITED:
+            self._assert_within_limits(row.debit, row.credit)
+        self._note_timestamp(row)
+        self.transfers.append(row)
+        self._add_to_histories(row)
 
-    def continue_hold(self, hold: LedgerRow, *, rest: int, total: int, expires_at: int) -> None:
-        """Add a row that reserves the rest of a hold. Call it right after adding the adjustment or partial capture.
+    def _open_hold(self, hold: Row) -> int:
+        """Register a new hold, and return its number."""
+        self._set_closed(hold, is_closed=True)
+        return self.pendings.open(hold.expiry())
+
+    def _update_target(self, row: Row, target: Row) -> None:
+        """Count the row as a refund of its target, or end the hold that it posts, voids or expires."""
+        _assert_fits_target(row, target)
+        if row.flags & REVERSAL:
+            self.transfers.count_refund(target, row.amount)
+        else:
+            self.pendings.end(target.link, row.flags)
+            # An old hold is kept in memory while it is open. Count one more ended hold, so that it can be freed.
+            self.transfers.note_ended(target, 1)
+            if row.flags & (VOID | EXPIRY):
+                self._set_closed(target, is_closed=False)
+
+    def _move(self, row: Row, sign: int) -> None:
+        """Apply the row to the balances and the counts if `sign` is 1, or undo that if it is -1."""
+        pending = sign * row_arithmetic.pending_change(row.flags, row.amount, row.target_amount)
+        posted = sign * row_arithmetic.posted_change(row.flags, row.amount)
+        are_totals_valid = self.accounts.move(row.debit, row.credit, pending, posted)
+        assert are_totals_valid
+        self.volume += sign * row.amount
+        # No balance shows a hold of 0. It is counted because it can still be raised, and so prevents a closure.
+        if row.flags & (PENDING | ENDING) and not pending:
+            self.pendings.count_empty_hold(row.debit, row.credit, sign if row.flags & PENDING else -sign)
+
+    def _assert_within_limits(self, debit: int, credit: int) -> None:
+        accounts = self.accounts
+        if accounts.guards_of(debit) & LIMITS_DEBITS:
+            assert accounts.debits_of(debit) <= accounts.credits_posted_of(debit) + accounts.limit_of(debit)
+        if accounts.guards_of(credit) & LIMITS_CREDITS:
+            assert accounts.credits_of(credit) <= accounts.debits_posted_of(credit)
+
+    def _set_closed(self, hold: Row, is_closed: bool) -> None:
+        """Close or reopen the accounts that the hold's flags CLOSING_DEBIT and CLOSING_CREDIT select."""
+        if hold.flags & CLOSING_DEBIT:
+            self.accounts.set_closed(hold.debit, is_closed)
+        if hold.flags & CLOSING_CREDIT:
+            self.accounts.set_closed(hold.credit, is_closed)
+
+    def _note_timestamp(self, row: Row) -> None:
+        transfers = self.transfers
+        if row.flags == EXPIRY:
+            transfers.expiries += 1
+            transfers.last_expiry_at = row.timestamp
+        else:
+            # Timestamps never decrease. Audit events, legs and the remainders of holds may repeat the previous one.
+            assert row.timestamp >= transfers.last_timestamp
+            transfers.last_timestamp = row.timestamp
+            # An imported transfer brings its own timestamp, which may be before that of an earlier expiry row. Queries
+            # by time can then no longer assume that the timestamps ascend with the row numbers.
+            if row.flags & IMPORTED and row.timestamp < transfers.last_expiry_at:
+                transfers.is_out_of_order = True
+
+    def _add_to_histories(self, row: Row) -> None:
+        self.row_lists.add(row.debit, row.row, self.transfers.base)
+        self.row_lists.add(row.credit, row.row, self.transfers.base)
+
+    def continue_hold(self, hold: Row, ending: Row, rest: int, total: int, expires_at: int) -> None:
+        """Add a row that reserves the rest of a hold, right after the adjustment or partial capture `ending`.
 
         `rest` is the amount to reserve, and `total` is that plus all that was captured. `expires_at` is the deadline in
         nanoseconds, or 0 for never.
         """
-        block = self.transfers.open
-        time = self.transfers.last_timestamp
+        row = self._new_row(hold.debit, hold.credit, rest, ending.timestamp)
+        row.id = system_rows.next_successor_id(hold.id)
+        row.code, row.reference, row.caller, row.metadata = hold.code, hold.reference, hold.caller, hold.metadata
         # The successor takes LINKED from the row that was just added, so that a chain continues past it.
-        flags = SUCCESSOR | (hold.flags & MAKER_ONLY) | (block.flags[-1] & LINKED)
+        row.flags = SUCCESSOR | (hold.flags & MAKER_ONLY) | (ending.flags & LINKED)
+        row.hold_total = total
+        row.expires_at = expires_at
         # The remaining time in seconds, rounded up.
-        timeout_s = -((time - expires_at) // NANOSECONDS) if expires_at else 0
-        event = Transfer(
-            next_successor_id(hold.id), "", "", rest, flags=flags, reference=hold.reference, timeout_s=timeout_s
-        )
-        self.enter(
-            event,
-            debit=hold.debit,
-            credit=hold.credit,
-            amount=rest,
-            timestamp=time,
-            code=hold.code,
-            target=hold,
-            hold_total=total,
-            expires_at=expires_at,
-        )
-        self.transfers.newest[hold_id(hold.id)] = block.end - 1
+        row.timeout_s = (expires_at - row.timestamp + NANOSECONDS - 1) // NANOSECONDS if expires_at else 0
+        row.key = cells.key_of(row.id)
+        self.enter(row, None)
+        hold_id = system_rows.hold_id(hold.id)
+        key = cells.key_of(hold_id)
+        if system_rows.is_successor(hold.flags):
+            self.transfers.newest.discard(key, hold_id, hold.row)
+        self.transfers.newest.add(key, hold_id, row.row)
 
-    def add_note(
-        self,
-        kind: NoteKind,
-        account: int,
-        details: NoteDetails,
-        metadata: str = "",
-        *,
-        transaction_id: str = "",
-        first_leg_row: int = NO_LINK,
-    ) -> None:
-        """Add a NOTE row, which records an account change or a transaction. It moves no money and is never rolled back.
+    def release_due(self, time: int) -> None:
+        """Expire the holds that are due at `time`, earliest first, up to a fixed number per command."""
+        for _ in range(EXPIRIES_PER_COMMAND_MAX):
+            slot = self.pendings.deadlines.first_due(time)
+            if slot < 0:
+                break
+            self.expire(self.transfers.read(self.transfers.row_of_slot(slot), self._target), time)
 
-        The last two arguments are for the note of a transaction.
-        """
+    def expire(self, hold: Row, time: int) -> None:
+        """Add the expiry row of a hold. It has no id and no caller."""
+        row = self._new_row(hold.debit, hold.credit, hold.amount, time)
+        row.flags = EXPIRY
+        self.enter(row, hold)
+
+    def enter_audit_event(self, id_: str, debit: int, credit: int, line: str, metadata: str) -> None:
+        """Add a transfer of nothing that takes the timestamp of the previous row."""
+        row = self._new_row(debit, credit, 0, max(self.transfers.last_timestamp, self.transfers.last_expiry_at))
+        row.id, row.key = id_, cells.key_of(id_)
+        row.reference, row.caller, row.metadata = line, self.caller, metadata
+        self.enter(row, None)
+
+    def add_note(self, kind: NoteKind, account: int, details: NoteDetails, metadata: str = "") -> None:
+        """Add a NOTE row that records a change to an account. It moves no money and is never rolled back."""
+        note = self._new_note(kind, account, encode_note_details(details), metadata)
+        self.transfers.append(note)
+
+    def add_transaction_note(self, transaction_id: str, first_leg_row: int, details: str, metadata: str) -> None:
+        """Add the NOTE row that follows the legs of a transaction. `details` are encoded already."""
+        block = self.transfers.open_cells
+        # Every row names an account, so the note gets the first leg's debit account. Its balances do not change.
+        note = self._new_note(_TRANSACTION, block.debit(first_leg_row - block.first), details, metadata)
+        note.id, note.key = transaction_id, cells.key_of(transaction_id)
+        note.link = first_leg_row
+        self.transfers.append(note)
+
+    def _new_note(self, kind: int, account: int, details: str, metadata: str) -> Row:
         transfers = self.transfers
-        row = len(transfers)
-        note = LedgerRow(
-            row=row,
-            id=transaction_id,
-            debit=account,
-            credit=account,
-            amount=0,
-            timestamp=max(transfers.last_timestamp, transfers.last_expiry_at),
-            code=kind,
-            flags=NOTE,
-            reference=encode_note_details(details),
-            link=first_leg_row,
-            target_id="",
-            target_amount=0,
-            timeout_s=0,
-            caller=self.caller,
-            metadata=metadata,
-        )
-        transfers.open.extend([note])
         transfers.notes += 1
-        if transaction_id:
-            transfers.rows[transaction_id] = row
+        note = self._new_row(account, account, 0, max(transfers.last_timestamp, transfers.last_expiry_at))
+        note.row, note.link, note.flags, note.code = transfers.end_row(), NO_LINK, NOTE, kind
+        note.reference, note.caller, note.metadata = details, self.caller, metadata
+        return note
 
-    def _register_row(self, row: int, id_: str, flags: int, timestamp: int) -> None:
-        """Record a new row in the id index or in the count of expiries, and remember its timestamp."""
-        transfers = self.transfers
-        if flags == EXPIRY:
-            transfers.expiries += 1
-            transfers.last_expiry_at = timestamp
-        else:
-            # Timestamps never decrease. Audit events, legs and the remainders of holds may repeat the previous one.
-            assert timestamp >= transfers.last_timestamp
-            transfers.rows[id_] = row
-            transfers.last_timestamp = timestamp
-            # An imported transfer brings its own timestamp, which may be before that of an earlier expiry row. Queries
-            # by time can then no longer assume that the timestamps ascend with the row numbers.
-            if flags & IMPORTED and timestamp < transfers.last_expiry_at:
-                transfers.is_out_of_order = True
+    def _new_row(self, debit: int, credit: int, amount: int, timestamp: int) -> Row:
+        row = self._row
+        row.clear()
+        row.debit, row.credit, row.amount, row.timestamp = debit, credit, amount, timestamp
+        return row
 
-    def _update_holds_and_refunds(
-        self, row: int, flags: int, amount: int, expires_at: int, target: LedgerRow | None
-    ) -> int:
-        """Open or end a hold, or count a refund, as the new row's flags require.
-
-        Returns the row's `link`: the number of the new hold, or else the row number of the target.
-        """
-        transfers = self.transfers
-        if flags & PENDING:
-            transfers.open.pending_rows.append(row)
-            return self.pendings.open(expires_at)
-        assert target is not None
-        assert target.row < row
-        if flags & REVERSAL:
-            transfers.reversed_amounts.add(target.row, amount)
-            # If the target is itself a refund, reversing it lowers the net refunds of the payment that it refunded.
-            transfers.count_reversed_refund(target, amount)
-        else:
-            self.pendings.end(target.link, status_after(flags))
-            # An old hold is kept in memory while it is open. Count one more ended hold, so that it can be freed.
-            transfers.note_ended(target, 1)
-        return target.row
-
-    def _move(self, debit: int, credit: int, change: tuple[int, int]) -> None:
-        """Add the same change to the debits of one account and to the credits of the other."""
-        pending, posted = change
-        accounts = self.accounts
-        accounts.debits_pending[debit] += pending
-        accounts.credits_pending[credit] += pending
-        accounts.debits_posted[debit] += posted
-        accounts.credits_posted[credit] += posted
-        assert accounts.debits_pending[debit] >= 0
-        assert accounts.credits_pending[credit] >= 0
-        assert accounts.debits_posted[debit] >= 0
-        assert accounts.credits_posted[credit] >= 0
-
-    def _assert_within_limits(self, debit: int, credit: int) -> None:
-        accounts = self.accounts
-        if accounts.guards[debit] & LIMITS_DEBITS:
-            debits = accounts.debits_pending[debit] + accounts.debits_posted[debit]
-            assert debits <= accounts.credits_posted[debit] + accounts.limits[debit]
-        if accounts.guards[credit] & LIMITS_CREDITS:
-            credits = accounts.credits_pending[credit] + accounts.credits_posted[credit]
-            assert credits <= accounts.debits_posted[credit]
-
-    def _set_closed(self, flags: int, debit: int, credit: int, *, is_closed: bool) -> None:
-        """Close or reopen the accounts that the CLOSING_DEBIT and CLOSING_CREDIT bits in `flags` select."""
-        guards = self.accounts.guards
-        for flag, account in ((CLOSING_DEBIT, debit), (CLOSING_CREDIT, credit)):
-            if flags & flag:
-                guards[account] = guards[account] | CLOSED if is_closed else guards[account] & ~CLOSED
+    # Rolling rows back.
 
     def roll_back_to(self, count: int, last_timestamp: int) -> None:
         """Undo every row from number `count` on, and restore `last_timestamp` to its value at that point."""
-        while len(self.transfers) > count:
-            self._roll_back()
-        self.transfers.last_timestamp = last_timestamp
-
-    def _roll_back(self) -> None:
-        """Undo the newest row, and its effects on the balances and the other tables."""
         transfers = self.transfers
-        row = len(transfers) - 1
-        ledger_row = transfers.ledger_row(row)
-        flags = ledger_row.flags
-        debit = ledger_row.debit
-        credit = ledger_row.credit
-        assert not flags & EXPIRY, "a sweep is not part of a chain"
-        self.histories.rows.roll_back(credit)
-        self.histories.rows.roll_back(debit)
-        if flags & CLOSING:
-            self._set_closed(flags, debit, credit, is_closed=False)
-        pending, posted = balance_change(flags, ledger_row.amount, ledger_row.target_amount)
-        self._move(debit, credit, (-pending, -posted))
-        self.volume -= ledger_row.amount
-        if step := _change_in_empty_holds(flags, ledger_row.amount, ledger_row.target_amount):
-            self.pendings.count_empty_hold(debit, credit, -step)
-        if flags & PENDING:
-            self.pendings.roll_back_open(ledger_row)
-            if is_successor(flags):
-                self._roll_back_successor(hold_id(ledger_row.id), transfers.ledger_row(row - 1))
-        elif flags & REVERSAL:
-            transfers.reversed_amounts.add(ledger_row.link, -ledger_row.amount)
-            target = transfers.find(ledger_row.target_id)
-            assert target is not None, "its target was found in this command"
-            transfers.count_reversed_refund(target, -ledger_row.amount)
-        elif flags & (POST | VOID):
-            self._roll_back_settlement(ledger_row)
-        transfers.pop()
+        while transfers.end_row() > count:
+            self._roll_back(transfers.read(transfers.end_row() - 1, self._row))
+        transfers.last_timestamp = last_timestamp
 
-    def _roll_back_successor(self, hold: str, ending: LedgerRow) -> None:
+    def _roll_back(self, row: Row) -> None:
+        """Undo the newest row, and its effects on the balances and the other tables."""
+        assert not row.flags & (EXPIRY | NOTE), "neither is part of a chain"
+        self.row_lists.roll_back(row.credit)
+        self.row_lists.roll_back(row.debit)
+        self._move(row, -1)
+        if row.flags & PENDING:
+            self._set_closed(row, is_closed=False)
+            self.pendings.roll_back_open(row.link, row.expiry())
+            if system_rows.is_successor(row.flags):
+                self._roll_back_successor(system_rows.hold_id(row.id), self.transfers.read(row.row - 1, self._target))
+        elif row.flags & (REVERSAL | POST | VOID):
+            target = self.transfers.read_by_id(cells.key_of(row.target_id), row.target_id, self._target)
+            assert target is not None, "its target was found in this command"
+            self._restore_target(row, target)
+        self.transfers.roll_back(row)
+
+    def _roll_back_successor(self, hold: str, ending: Row) -> None:
         """Make the row that `ending` ended the newest row of the hold again.
 
         `ending` is the adjustment or partial capture that came just before the successor that is being undone.
@@ -451,51 +363,56 @@ class LedgerTables:
         else:
             self.transfers.newest[hold] = ending.link
 
-    def _roll_back_settlement(self, settlement: LedgerRow) -> None:
-        """Reopen the hold that a post or void ended. After a void, close again any accounts that the hold closed."""
-        target = self.transfers.find(settlement.target_id)
-        assert target is not None, "its target was found in this command"
+    def _restore_target(self, row: Row, target: Row) -> None:
+        """Undo `_update_target`."""
+        if row.flags & REVERSAL:
+            self.transfers.count_refund(target, -row.amount)
+            return
         self.pendings.roll_back_end(target.link)
         self.transfers.note_ended(target, -1)
-        if settlement.flags & VOID:
-            self._set_closed(target.flags, target.debit, target.credit, is_closed=True)
+        if row.flags & VOID:
+            self._set_closed(target, is_closed=True)
 
-    def release_due(self, time: int) -> None:
-        """Expire the holds that are due at `time`, earliest first, up to a fixed number per command."""
-        for _ in range(EXPIRIES_PER_COMMAND_MAX):
-            # This is (deadline, hold number) of the open hold that expires next.
-            earliest = self.pendings.deadlines.first()
-            if earliest is None or earliest[0] > time:
-                return
-            self.expire(self.transfers.open_pending(earliest[1]), time)
+    def replay(self, block: RowBlock) -> None:
+        """Apply a block's rows to the balances and the histories, while a snapshot is loaded.
 
-    def expire(self, hold: LedgerRow, time: int) -> None:
-        """Add the expiry row of a hold. This also clears the current caller, because an expiry has no caller."""
-        self.begin_request("")
-        self.enter(
-            _EXPIRY_EVENT, debit=hold.debit, credit=hold.credit, amount=hold.amount, timestamp=time, code=0, target=hold
-        )
+        Raises IndexError or OverflowError if the block is corrupt.
+        """
+        columns = RowCells(block, block.first)
+        account_count = cells.size(self.accounts.codes)
+        row = Row()
+        for place in range(columns.count()):
+            if cells.HAS_HINTS and place + _AHEAD < columns.count():
+                self._prefetch_accounts(columns.debit(place + _AHEAD), columns.credit(place + _AHEAD))
+            columns.read_move(place, row)
+            row.row = columns.first + place
+            if not (0 <= row.debit < account_count and 0 <= row.credit < account_count):
+                raise IndexError(f"row {row.row} names an unknown account")
+            if row.flags != NOTE:  # A note moves no money, and is in no account's history.
+                pending = row_arithmetic.pending_change(row.flags, row.amount, row.target_amount)
+                self.accounts.move(row.debit, row.credit, pending, row_arithmetic.posted_change(row.flags, row.amount))
+                self._add_to_histories(row)
+
+    def _prefetch_accounts(self, debit: int, credit: int) -> None:
+        # Both sides of both accounts are read, because their values are saved.
+        self.accounts.prefetch(debit, credit)
+        self.accounts.prefetch(credit, debit)
+        self.row_lists.lists.prefetch(debit, 0)
+        self.row_lists.lists.prefetch(credit, 0)
 
 
-def _assert_fits_target(target: LedgerRow, flags: int, debit: int, credit: int, amount: int) -> None:
+def _assert_fits_target(row: Row, target: Row) -> None:
     """Assert that a reversal, post, void or expiry moves the money of the transfer that it targets."""
-    if flags & REVERSAL:
+    assert target.row < row.row
+    if row.flags & REVERSAL:
         assert not target.flags & (PENDING | VOID)
-        assert (debit, credit) == (target.credit, target.debit)
-        return
-    assert target.flags & PENDING
-    assert (debit, credit) == (target.debit, target.credit)
-    if flags & POST:
-        assert amount <= target.amount or flags & FORCED
+        assert row.debit == target.credit
+        assert row.credit == target.debit
     else:
-        assert amount == target.amount
-
-
-def _change_in_empty_holds(flags: int, amount: int, reserved: int) -> int:
-    """Return 1 if the row opens a hold of amount 0, -1 if it ends one, and otherwise 0.
-
-    No balance shows such holds. They are counted because they can still be raised, and so prevent a permanent closure.
-    """
-    if flags & PENDING:
-        return 0 if amount else 1
-    return -1 if flags & ENDING and not reserved else 0
+        assert target.flags & PENDING
+        assert row.debit == target.debit
+        assert row.credit == target.credit
+        if row.flags & POST:
+            assert row.amount <= target.amount or row.flags & FORCED
+        else:
+            assert row.amount == target.amount

@@ -32,8 +32,6 @@ AmountsByRow = dict[int, int]
 class ReversedAmounts:
     """Maps the row number of a transfer to its refunded amount in minor units. Rows without a refund have no entry."""
 
-    __slots__ = ("_parts", "_shared", "_trim_at", "prefetched", "reversed_refund_changes", "reversed_refunds")
-
     def __init__(self) -> None:
         # The refunded amounts by row number, split into parts that are keyed by `row // _PART_ROWS`.
         self._parts: dict[int, AmountsByRow] = {}

@@ -1,5 +1,4 @@
-"""Stores the ledger's rows in memory, and indexes them by transfer id. The index is a dict, or a compiled hash table if
-the extension is available.
+"""Stores the ledger's rows in memory, and indexes them by transfer id.
 
 Rows are appended to the last block, which is called the open block. They are removed when their linked chain rolls
 back, or with their whole block once it is on disk. ledger_tables.py adds and rolls back rows, snapshot/window.py closes
@@ -15,11 +14,13 @@ from array import array
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 
+from raftpay.ledger import system_rows
 from raftpay.ledger.flags import PENDING, REVERSAL
 from raftpay.ledger.row import LedgerRow, RowBlock
-from raftpay.ledger.system_rows import hold_id
+from raftpay.ledger.row_cells import Row, RowCells
 from raftpay.ledger.tables.holds import RetainedHolds
 from raftpay.ledger.tables.reversed_amounts import LEVELS_MAX, ReversedAmounts
+from raftpay.native import cells
 from raftpay.native.cells import IdRows, TextColumn
 
 
@@ -27,13 +28,11 @@ def forget_successors(newest: IdRows, ids: TextColumn, numbers: "array[int]") ->
     """Remove holds from the index `newest` if their newest row is one of these rows, given by `ids` and `numbers`."""
     # Only the id of a successor or of an audit event has a space.
     for place in ids.places_with(b" ", is_whole=False):
-        newest.forget_row(hold_id(ids[place]), numbers[place])
+        newest.forget_row(system_rows.hold_id(ids[place]), numbers[place])
 
 
 class _Ids:
-    """Looks up the id of a row in memory, for the compiled id index. It shares its three fields with the RowStore."""
-
-    __slots__ = ("blocks", "firsts", "retained")
+    """Looks up the id of a row in memory, for the id indexes. It shares its three fields with the RowStore."""
 
     def __init__(self) -> None:
         self.blocks: list[RowBlock] = []
@@ -46,32 +45,12 @@ class _Ids:
         block = self.blocks[bisect_right(self.firsts, row) - 1]
         return block.ids[row - block.first]
 
+    def of_hold(self, row: int) -> str:
+        return system_rows.hold_id(self.of_row(row))
+
 
 class RowStore:
     """Stores the blocks of rows in memory, the open holds of dropped blocks, and the indexes that find a row by id."""
-
-    __slots__ = (
-        "base",
-        "base_segment",
-        "blocks",
-        "dropped_blocks",
-        "expiries",
-        "first_number",
-        "first_slots",
-        "firsts",
-        "is_out_of_order",
-        "last_expiry_at",
-        "last_timestamp",
-        "newest",
-        "notes",
-        "open",
-        "prefetched",
-        "prefetched_legs",
-        "prefetched_newest",
-        "retained",
-        "reversed_amounts",
-        "rows",
-    )
 
     def __init__(self, first_number: int) -> None:
         ids = _Ids()
@@ -81,6 +60,8 @@ class RowStore:
         self.retained = ids.retained
         # For each block, the number of its first hold, counted over all holds of the ledger.
         self.first_slots: list[int] = []
+        # The cells of each block.
+        self._cells: list[RowCells] = []
         self.begin_with([RowBlock(first_number, first_number, first_number)], dropped_blocks=0)
         # The number of the ledger's first row, first hold and first refused id: 0, except in tests and simulations.
         self.first_number = first_number
@@ -91,7 +72,7 @@ class RowStore:
         # Maps the id of each transfer in memory to its row number.
         self.rows = IdRows(ids.of_row)
         # Maps the id of an adjusted or partly captured hold to its newest row, while that row is in memory.
-        self.newest = IdRows(lambda row: hold_id(ids.of_row(row)))
+        self.newest = IdRows(ids.of_hold)
         # These three dicts keep the rows from disk that the current command needs, by id: the newest rows of changed
         # holds, the transfers that the command names, and the legs of the transactions that it reverses.
         self.prefetched_newest: dict[str, LedgerRow] = {}
@@ -109,7 +90,7 @@ class RowStore:
 
     def begin_with(self, blocks: Iterable[RowBlock], *, dropped_blocks: int) -> None:
         """Replace the blocks of rows in memory. `dropped_blocks` counts the older blocks, which are only on disk."""
-        for column in (self.blocks, self.firsts, self.first_slots):
+        for column in (self.blocks, self.firsts, self.first_slots, self._cells):
             column.clear()
         self.dropped_blocks = dropped_blocks
         for block in blocks:
@@ -117,7 +98,10 @@ class RowStore:
 
     def __len__(self) -> int:
         """Return the number that the next row will get."""
-        return self.open.first + len(self.open.ids)
+        return self.end_row()
+
+    def end_row(self) -> int:
+        return self.open_cells.first + self.open_cells.count()
 
     @property
     def failed_count(self) -> int:
@@ -129,12 +113,22 @@ class RowStore:
         self.firsts.append(block.first)
         self.first_slots.append(block.first_slot)
         self.open = block
+        self.open_cells = RowCells(block, block.first)
+        self._cells.append(self.open_cells)
+        self._pending_rows = cells.checked(block.pending_rows, "q")
+        self._copy_firsts()
+
+    def _copy_firsts(self) -> None:
+        # These repeat `firsts` in forms that compiled code reads faster.
+        self.oldest_row = self.firsts[0]
+        self._firsts = array("q", self.firsts)
 
     def take_first_block(self) -> RowBlock:
         """Remove and return the oldest block of rows. The caller must remove those rows from the id indexes."""
         assert len(self.blocks) > 1, "the open block stays"
         self.dropped_blocks += 1
-        del self.firsts[0], self.first_slots[0]
+        del self.firsts[0], self.first_slots[0], self._cells[0]
+        self._copy_firsts()
         return self.blocks.pop(0)
 
     def block_of(self, row: int) -> RowBlock:
@@ -160,10 +154,6 @@ class RowStore:
         row = self.newest.get(hold)
         return None if row is None else self.ledger_row(row)
 
-    def target(self, target_id: str) -> LedgerRow | None:
-        """Return the row that a request with this `target_id` affects. For a hold, that is the hold's newest row."""
-        return self.newest_successor(target_id) or self.prefetched_newest.get(target_id) or self.find(target_id)
-
     def legs_of(self, note: LedgerRow) -> list[LedgerRow]:
         """Return the legs of a transaction that the current command reverses."""
         # `note` is the row that ends the transaction. It follows the legs, and its link is the row of the first leg.
@@ -171,39 +161,15 @@ class RowStore:
             return self.prefetched_legs[note.id]
         return [self.ledger_row(row) for row in range(note.link, note.row)]
 
-    def ancestors(self, row: LedgerRow) -> Iterator[LedgerRow]:
-        """If `row` is a reversal, yield its target. If that is a reversal too, yield its target, and so on.
-
-        Reversing `row` changes the net refunds of exactly these transfers. The sequence stops early at a transfer that
-        is neither in memory nor prefetched. That cannot happen if the current command reverses `row`.
-        """
-        for _ in range(LEVELS_MAX - 1):
-            if not row.flags & REVERSAL or (target := self.find(row.target_id)) is None:
-                return
-            row = target
-            yield row
-
-    def count_reversed_refund(self, target: LedgerRow, amount: int) -> None:
-        """Update the net refunds of the transfers in `ancestors(target)`, because `target` was reversed by `amount`.
-
-        A negative amount undoes the update.
-        """
-        for ancestor in self.ancestors(target):
-            self.reversed_amounts.add_reversed_refund(ancestor.row, amount)
-            amount = -amount  # The levels count towards a net refund with alternating signs.
-
-    def note_ended(self, pending: LedgerRow, count: int) -> None:
-        """Record that a hold has ended (`count` is 1) or was reopened (-1), so that ended holds can be freed."""
-        if pending.row < self.firsts[0]:
-            # Only retained holds are counted. The `link` of a hold's row is the hold's number.
-            self.retained.note_ended(pending.link, count)
-
     def open_pending(self, slot: int) -> LedgerRow:
         """Return the row of the open hold with this hold number."""
+        return self.ledger_row(self.row_of_slot(slot))
+
+    def row_of_slot(self, slot: int) -> int:
         if slot < self.first_slots[0]:
-            return self.retained.of_slot(slot)
+            return self.retained.row_of_slot(slot)
         block = self.blocks[bisect_right(self.first_slots, slot) - 1]
-        return self.ledger_row(block.pending_rows[slot - block.first_slot])
+        return block.pending_rows[slot - block.first_slot]
 
     def places(self, rows: Iterable[int]) -> Iterator[tuple[RowBlock, int]]:
         """Yield the block and offset of each row, which must be in memory. Consecutive rows of one block are fast."""
@@ -215,12 +181,140 @@ class RowStore:
                 end = block.end
             yield block, row - first
 
-    def pop(self) -> None:
-        """Remove the newest transfer row. The caller must already have undone its effects on the other tables."""
-        block = self.open
-        if transfer_id := block.ids[-1]:
-            del self.rows[transfer_id]
-        if block.flags[-1] & PENDING:
-            block.pending_rows.pop()
-        for column in block.all:
-            column.pop()
+    # Reading rows for the rules. Each `read` method fills in `into` and returns it. A `key` is that of the id.
+
+    def read(self, row: int, into: Row) -> Row:
+        """Read the row with this number, which must be in memory."""
+        columns = self.cells_of(row)
+        columns.read(self.place_in(columns, row), into)
+        into.row = row
+        return into
+
+    def read_by_id(self, key: int, id_: str, into: Row) -> Row | None:
+        """Read what `find` returns."""
+        row = self.row_by_id(key, id_)
+        if row != cells.NOT_FOUND:
+            into.id = id_  # This spares making the id again.
+            return self.read(row, into)
+        return _loaded(self.prefetched, id_, into) if self.prefetched else None
+
+    def read_target(self, key: int, target_id: str, into: Row) -> Row | None:
+        """Read the row that a request with this `target_id` affects. For a hold, that is the hold's newest row."""
+        row = self._newest_row(key, target_id)
+        if row != cells.NOT_FOUND:
+            return self.read(row, into)
+        if self.prefetched_newest and target_id in self.prefetched_newest:
+            return _loaded(self.prefetched_newest, target_id, into)
+        return self.read_by_id(key, target_id, into)
+
+    def target(self, target_id: str) -> Row | None:
+        """Return what `read_target` does, in a row of its own."""
+        return self.read_target(cells.key_of(target_id), target_id, Row())
+
+    def row_by_id(self, key: int, id_: str) -> int:
+        """Return the number of the row in memory that has this id, or NOT_FOUND."""
+        row = self.rows.likely_row(key, id_)
+        if row == cells.NOT_FOUND or self._id_of(row, id_) == id_:
+            return row
+        return self.rows.get(id_, cells.NOT_FOUND)
+
+    def target_row(self, key: int, target_id: str) -> int:
+        """Return the number of the target's newest row among those in memory, or NOT_FOUND."""
+        row = self._newest_row(key, target_id)
+        return self.row_by_id(key, target_id) if row == cells.NOT_FOUND else row
+
+    def likely_target_row(self, key: int, target_id: str) -> int:
+        """Return what `target_row` does, or very rarely another row. This reads no id, and is good for hints."""
+        row = self.newest.likely_row(key, target_id)
+        return self.rows.likely_row(key, target_id) if row == cells.NOT_FOUND else row
+
+    def flags_of(self, row: int) -> int:
+        columns = self.cells_of(row)
+        return columns.flags(self.place_in(columns, row))
+
+    def link_of(self, row: int) -> int:
+        columns = self.cells_of(row)
+        return columns.link(self.place_in(columns, row))
+
+    def _id_of(self, row: int, likely: str) -> str:
+        columns = self.cells_of(row)
+        return columns.ids.text_like(self.place_in(columns, row), likely)
+
+    def _newest_row(self, key: int, hold: str) -> int:
+        row = self.newest.likely_row(key, hold)
+        if row == cells.NOT_FOUND or system_rows.hold_id(self._id_of(row, hold)) == hold:
+            return row
+        return self.newest.get(hold, cells.NOT_FOUND)
+
+    def cells_of(self, row: int) -> RowCells:
+        """Return the cells that have the row, which must be in memory."""
+        if row >= self.open_cells.first:
+            return self.open_cells
+        if row < self.oldest_row:
+            return self.retained.part_of_row(row).row_cells
+        return self._cells[cells.search(self._firsts, row)]
+
+    def place_in(self, columns: RowCells, row: int) -> int:
+        """Return the row's place in `columns`, which are `cells_of(row)`."""
+        return row - columns.first if row >= self.oldest_row else self.retained.part_of_row(row).place_of_row(row)
+
+    def ancestors(self, row: Row) -> list[LedgerRow]:
+        """If `row` is a reversal, list its target. If that is a reversal too, list its target, and so on.
+
+        Reversing `row` changes the net refunds of exactly these transfers. The list stops early at a transfer that is
+        neither in memory nor prefetched. That cannot happen if the current command reverses `row`.
+        """
+        ancestors: list[LedgerRow] = []
+        target = self.find(row.target_id) if row.flags & REVERSAL else None
+        while target is not None and len(ancestors) < LEVELS_MAX - 1:
+            ancestors.append(target)
+            target = self.find(target.target_id) if target.flags & REVERSAL else None
+        return ancestors
+
+    # Changes. Only ledger_tables.py makes them.
+
+    def append(self, row: Row) -> None:
+        """Add a row that has its number already, and index its id unless that is empty."""
+        self.open_cells.append(row)
+        if row.id:
+            self.rows.add(row.key, row.id, row.row)
+        if row.flags & PENDING:
+            cells.push64(self._pending_rows, row.row)
+
+    def roll_back(self, row: Row) -> None:
+        """Remove the newest row, which is `row`. The caller must already have undone its effects on other tables."""
+        if row.id:
+            self.rows.discard(cells.key_of(row.id), row.id, row.row)
+        if row.flags & PENDING:
+            cells.shorten(self._pending_rows, 1)
+        self.open_cells.roll_back()
+
+    def count_refund(self, target: Row, amount: int) -> None:
+        """Record that `target` was reversed by `amount`. A negative amount undoes that."""
+        self.reversed_amounts.add(target.row, amount)
+        # If the target is itself a refund, reversing it lowers the net refunds of the payment that it refunded.
+        if target.flags & REVERSAL:
+            self._count_reversed_refund(target, amount)
+
+    def recount_reversed_refund(self, row: int, amount: int) -> None:
+        """Record again that the refund in this row was reversed by `amount`, while a snapshot is loaded."""
+        self._count_reversed_refund(self.read(row, Row()), amount)
+
+    def _count_reversed_refund(self, refund: Row, amount: int) -> None:
+        for ancestor in self.ancestors(refund):
+            self.reversed_amounts.add_reversed_refund(ancestor.row, amount)
+            amount = -amount  # The levels count towards a net refund with alternating signs.
+
+    def note_ended(self, hold: Row, count: int) -> None:
+        """Record that a hold has ended (`count` is 1) or was reopened (-1), so that ended holds can be freed."""
+        if hold.row < self.oldest_row:
+            # Only retained holds are counted. The `link` of a hold's row is the hold's number.
+            self.retained.note_ended(hold.link, count)
+
+
+def _loaded(prefetched: dict[str, LedgerRow], id_: str, into: Row) -> Row | None:
+    stored = prefetched.get(id_)
+    if stored is None:
+        return None
+    into.load(stored)
+    return into

@@ -14,13 +14,16 @@ That keeps the state small however many transfers were affected.
 """
 
 from collections import Counter
+from functools import cached_property
 from hashlib import blake2b
 from typing import Final
 
 from msgspec import msgpack
 
+from raftpay.ledger.days import Calendar
 from raftpay.ledger.results import SettingResult
 from raftpay.ledger.row import LedgerRow
+from raftpay.ledger.row_cells import Row
 from raftpay.ledger.types import SETTING_BYTES_MAX, SETTINGS_OF_KIND_MAX, SetSetting
 
 _HASH_BYTES: Final = 32
@@ -43,6 +46,10 @@ class SettingsTable:
         """Return the digest of the settings. It is empty without settings, so that older ledgers keep their digests."""
         return self._hash.to_bytes(_HASH_BYTES) if self.values else b""
 
+    @cached_property
+    def calendar(self) -> Calendar:
+        return Calendar.of(self.values)
+
     def change(self, asked: SetSetting) -> SettingResult:
         """Change a setting, or return why not. A retry of a change that was already made succeeds.
 
@@ -61,6 +68,7 @@ class SettingsTable:
 
     def put(self, key: str, value: bytes) -> None:
         """Store a setting without checking any limit. An empty value removes the key."""
+        vars(self).pop("calendar", None)
         if previous := self.values.pop(key, b""):
             self._count(key, previous, -1)
         if value:
@@ -83,7 +91,7 @@ def note_redated(settings: SettingsTable, row: LedgerRow, day: int) -> None:
     settings.put(_redated_key(day), b"%d %d" % (first, row.timestamp))
 
 
-def was_redated(settings: SettingsTable, row: LedgerRow, day: int) -> bool:
+def was_redated(settings: SettingsTable, row: Row, day: int) -> bool:
     """Return whether the row counts as one from which a replay dropped the value date `day`."""
     span = _span(settings, day)
     return bool(span) and not row.value_date and span[0] <= row.timestamp <= span[1]

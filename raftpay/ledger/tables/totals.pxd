@@ -1,5 +1,6 @@
 cimport cython
 from cpython.array cimport array
+from raftpay.ledger cimport row_arithmetic
 from raftpay.native cimport cells
 from raftpay.native.cells cimport Index, InternedTexts, Number, TextColumn
 

@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 from raftpay import native
 from raftpay.errors import NotCommitted
+from raftpay.ledger import row_arithmetic
 from raftpay.ledger.records import CurrencyTotals
-from raftpay.ledger.row import balance_change
 from raftpay.ledger.sealed_history import Moves
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.tables.accounts import Accounts
@@ -161,9 +161,9 @@ class GroupSums:
         debits, credits, flags, amounts, reserved = moves
         assert [column.typecode for column in moves] == ["i", "i", "H", "q", "q"]
         for place in range(cells.size(debits)):
-            pending, posted = balance_change(
-                cells.get16(flags, place), cells.get64(amounts, place), cells.get64(reserved, place)
-            )
+            bits, amount = cells.get16(flags, place), cells.get64(amounts, place)
+            pending = row_arithmetic.pending_change(bits, amount, cells.get64(reserved, place))
+            posted = row_arithmetic.posted_change(bits, amount)
             debit = cells.get32(debits, place)
             line = self._line_of(debit) if first <= debit < end else None
             if line is not None:

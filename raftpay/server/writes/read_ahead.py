@@ -79,8 +79,7 @@ class ReadAhead:
 
     def check(self, write: QueuedWrite) -> Slices[None]:
         """Wait for the write's turn, and read its sealed rows. The turn lasts until the write's call is answered."""
-        # Only the ids that the write refers to are needed here. `is_outline` lets the decoder skip the metadata.
-        command = read_command(write.command_alone(), is_outline=True)
+        command = read_command(write.command_alone())
         # An error must not refuse the write. It recurs when the write is applied, where the node deals with it.
         with suppress(StorageError):
             sealed_count = yield from self._ledger.count_sealed(command)

@@ -1,43 +1,49 @@
 """The stage (admission.py) that checks a limited caller's transfers and transactions against the ledger's state.
 
-A limited caller is restricted to the accounts of one prefix. account_scope.py has the rules that need no ledger state,
-and this module those that do. From command version 4 on, the ledger itself decides who may post, void or reverse a
+A limited caller is restricted to the accounts of one prefix. transfer_scope.py checks its events, and this module
+looks up what that needs. From command version 4 on, the ledger itself decides who may post, void or reverse a
 transfer (ledger/rules/permissions.py). This module checks the same beforehand, to give a clearer error message.
 For holds from before that version, it is the only check.
 
-Compiled code screens a request first (`screened`), and these checks run only on the transfers that it could not
-approve. A transfer's *target* is the hold that it posts or voids, or the payment that it reverses.
+Most events pass at once, when their request arrives (`screened`), and this stage checks only the others. A transfer's
+*target* is the hold that it posts or voids, or the payment that it reverses.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from raftpay.config import KIB
-from raftpay.ledger import Ledger, Transfer, TransferRecord
-from raftpay.ledger.flags import LIMITS_DEBITS, MAKER_ONLY, PENDING, VOID
-from raftpay.ledger.rules.permissions import is_in_prefix, may_target
+from raftpay.ledger import Ledger, TransferRecord
+from raftpay.ledger.command_codec import read_request
+from raftpay.ledger.events import Event
+from raftpay.ledger.flags import MAKER_ONLY, PENDING, TARGETS_HOLD, VOID
+from raftpay.ledger.row_cells import Row
+from raftpay.ledger.rules.permissions import is_in_prefix, may_target, prefix_of
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import CALLERS_VERSION
 from raftpay.server.load.write_queue import QueuedWrite
 from raftpay.server.rpc.calls import FORBIDDEN
 from raftpay.server.writes.account_scope import (
-    RESERVED_WORDS,
-    TransferVisibility,
     is_visible_to,
     scope_refusal,
-    transfers_in,
     whole_actions,
 )
 from raftpay.server.writes.ownership_marks import foreign_hold
 from raftpay.server.writes.requests import CheckedRequest
+from raftpay.server.writes.transfer_scope import TransferScope, events_at, request_violation
 
 
 def screened(ledger: Ledger, request: CheckedRequest, caller_name: str) -> CheckedRequest:
-    """Let compiled code check a limited caller's request, and return the request with `unchecked_positions` set."""
+    """Check a limited caller's request without the disk. Set `unchecked_positions` unless it breaks a rule already."""
     if not request.is_transfers or ledger.version_min < CALLERS_VERSION:
         return request
-    return replace(request, unchecked_positions=ledger.screen(request.encoded, caller_name, RESERVED_WORDS))
+    command = read_request(request.encoded)
+    prefix = prefix_of(caller_name, ledger.access)
+    if not prefix or request_violation(command, prefix):
+        return request
+    doubtful = TransferScope(ledger.tables, caller_name, prefix).doubtful_positions(command)
+    return replace(request, unchecked_positions=doubtful)
 
 
 def write_violation(ledger: Ledger, request: CheckedRequest, caller_name: str, prefix: str) -> Slices[str]:
@@ -46,10 +52,11 @@ def write_violation(ledger: Ledger, request: CheckedRequest, caller_name: str, p
     This generator may read the disk, and yields between the steps of a large request.
     """
     if request.unchecked_positions == []:
-        return ""  # Compiled code has approved all of them.
-    events = transfers_in(request)
-    if request.unchecked_positions is not None:
-        events = [events[position] for position in request.unchecked_positions]
+        return ""
+    command = read_request(request.encoded)
+    events = events_at(
+        command, range(command.count) if request.unchecked_positions is None else request.unchecked_positions
+    )
     is_much_work = request.size_bytes > 64 * KIB
 
     def let_others_run() -> Slices[None]:
@@ -62,11 +69,12 @@ def write_violation(ledger: Ledger, request: CheckedRequest, caller_name: str, p
     records = yield from ledger.queries.lookup_transfers(list(named_ids), with_metadata=False)
     yield from let_others_run()
     known = {record.id: record for record in records if record is not None}
-    visibility = TransferVisibility(prefix, events, known)
-    # By trying credits and undoing them, a caller could find out the balance of another's account that limits credits.
-    credited = visibility.reversibly_credited()
+    # Only new events are checked. An event whose id exists is a retry: it changes nothing, and must get its result.
+    new_events = [(event, _target_of(event, known, prefix)) for event in events if event.id not in known]
+    scope = TransferScope(ledger.tables, caller_name, prefix)
+    credited = [scope.reversibly_credited(event, _row_of(ledger, target)) for event, target in new_events]
     yield from let_others_run()
-    debited = visibility.debited()
+    debited = [scope.debited(event, _row_of(ledger, target), _total_of(target)) for event, target in new_events]
     yield from let_others_run()
     checked_ids = set[str]()
     for action in whole_actions(request):
@@ -87,11 +95,41 @@ def write_violation(ledger: Ledger, request: CheckedRequest, caller_name: str, p
             debited += [leg.credit_account for leg in paid if is_in_prefix(leg.credit_account, prefix)]
             if action.has_conditions:  # A failed condition undoes the credits.
                 credited += [leg.debit_account for leg in paid if not is_in_prefix(leg.debit_account, prefix)]
-    accounts = ((id_, ledger.queries.flags_of(id_)) for id_ in dict.fromkeys(credited))
-    if complaint := visibility.complaint_about_credits(accounts):
+    if complaint := _first_violation(scope.credit_violation, credited):
         return complaint
-    complaint = yield from _target_violation(ledger, caller_name, visibility.targets(), prefix)
-    return complaint or _debit_violation(ledger, debited)
+    targets = [(event, target) for event, target in new_events if target is not None]
+    complaint = yield from _target_violation(ledger, caller_name, targets, prefix)
+    return complaint or _first_violation(scope.debit_violation, debited)
+
+
+def _target_of(event: Event, known: Mapping[str, TransferRecord], prefix: str) -> TransferRecord | None:
+    """Return the open hold that the event settles or the payment that it reverses, if the caller may see that."""
+    target = known.get(event.target_id)
+    if target is None or not is_visible_to(target, prefix):
+        return None
+    is_open_hold = target.pending_status == "pending"
+    is_payment = not target.pending_status  # Only a hold has a pending status.
+    is_right_kind = is_open_hold if event.flags & TARGETS_HOLD else is_payment
+    return target if is_right_kind else None
+
+
+def _row_of(ledger: Ledger, target: TransferRecord | None) -> Row | None:
+    """Return a row with those fields of the target that `TransferScope` reads."""
+    if target is None:
+        return None
+    numbers, row = ledger.tables.accounts.rows, Row()
+    row.flags, row.caller = target.flags, target.by
+    row.debit, row.credit = numbers[target.debit_account], numbers[target.credit_account]
+    return row
+
+
+def _total_of(hold: TransferRecord | None) -> int:
+    return 0 if hold is None else (hold.captured or 0) + (hold.remaining or 0)
+
+
+def _first_violation(violation_of: Callable[[str], str], account_ids: Iterable[str]) -> str:
+    """Return the first violation among these accounts, or "". An empty id stands for no account."""
+    return next(filter(None, map(violation_of, filter(None, dict.fromkeys(account_ids)))), "")
 
 
 def _transaction_id_of(hold_ids: Sequence[str], known: Mapping[str, TransferRecord], prefix: str) -> str:
@@ -114,27 +152,15 @@ def _hidden_hold_violation(legs: Sequence[TransferRecord], prefix: str) -> str:
     )
 
 
-def _debit_violation(ledger: Ledger, account_ids: Iterable[str]) -> str:
-    """Return why a limited caller may not debit one of these accounts of its own, or "" if it may debit all."""
-    for account_id in dict.fromkeys(account_ids):
-        # A missing account is refused too, because it could be opened without a limit before this write is applied.
-        if not ledger.queries.has_account(account_id):
-            return f"there is no account {account_id!r} to debit. Correct the id or open the account, and send it again"
-        if not ledger.queries.flags_of(account_id) & LIMITS_DEBITS:
-            return (
-                f"{account_id!r} has no overdraft limit, so a debit could create money. Use an account that was opened "
-                "with --no-overdraft or --overdraft-limit, or send it with a token for all accounts"
-            )
-    return ""
-
-
 def _target_violation(
-    ledger: Ledger, caller_name: str, targets: Sequence[tuple[Transfer, TransferRecord]], prefix: str
+    ledger: Ledger, caller_name: str, targets: Sequence[tuple[Event, TransferRecord]], prefix: str
 ) -> Slices[str]:
     """Return why the caller may not settle or reverse one of these targets, or "" if it may."""
     access = ledger.access
     for event, target in targets:
-        if may_target(access, caller_name, event.flags, target):
+        row = _row_of(ledger, target)
+        assert row is not None
+        if may_target(ledger.tables, caller_name, event.flags, row):
             continue
         if not target.flags & PENDING:
             return f"{target.id!r} was not paid to one of them. Its payee, or a payer for all accounts, can reverse it"

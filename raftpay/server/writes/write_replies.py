@@ -17,7 +17,6 @@ import msgspec
 from msgspec import Raw, Struct
 from msgspec.structs import astuple, replace
 
-from raftpay import native
 from raftpay.config import MIB
 from raftpay.errors import TooLargeError
 from raftpay.ledger import (
@@ -75,13 +74,12 @@ class ReceiptCall(CallProxy):
         receipts = reply.receipts
         prefix = prefix_of(self.caller.name, self._ledger.access)
         has_retries = not all(receipts)  # The ledger leaves the receipt of a retry empty.
-        must_filter_in_python = prefix and not native.IS_COMPILED
-        if has_retries or must_filter_in_python:
+        if has_retries:
             applied = _AppliedCall(self._call)
             steps = self._complete(applied, reply, prefix)
             self._reads.submit_local(PendingQuery(applied, steps, is_heavy=self._request.event_count > LIGHT_ROWS_MAX))
         else:
-            shown = native.applying.visible_receipts(receipts, prefix) if prefix else receipts
+            shown = [visible_part(receipt, prefix) for receipt in receipts] if prefix else receipts
             self._call.answer(TransactionsReply(time=reply.time, results=reply.results, receipts=_as_array(shown)))
 
     def _complete(self, call: Call, applied: AppliedTransactions, prefix: str) -> Slices[None]:

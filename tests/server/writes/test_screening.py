@@ -1,4 +1,4 @@
-"""The compiled screening of a limited caller's writes gives the same verdicts as the checks in Python alone."""
+"""Screening a limited caller's writes on arrival gives the same verdicts as looking up every event's records."""
 
 from collections import Counter
 from random import Random
@@ -7,12 +7,10 @@ import msgspec
 import pytest
 from msgspec.structs import astuple, replace
 
-from raftpay import native
 from raftpay.errors import ProtocolError
 from raftpay.ledger import (
     Access,
     Account,
-    AccountBalances,
     AccountFlag,
     AuditEvent,
     Command,
@@ -21,8 +19,6 @@ from raftpay.ledger import (
     CreateTransactions,
     CreateTransfers,
     Ledger,
-    MovedLeg,
-    Receipt,
     Transaction,
     Transfer,
     TransferFlag,
@@ -31,14 +27,11 @@ from raftpay.ledger.internal_accounts import FILES_ACCOUNT, MARK_PREFIX, RUNS_AC
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.protocol import Operations
-from raftpay.server.writes import account_scope
-from raftpay.server.writes.account_scope import RESERVED_WORDS, USED_BY_BATCH, scope_violation
+from raftpay.server.writes import transfer_scope
+from raftpay.server.writes.account_scope import USED_BY_BATCH, scope_violation
 from raftpay.server.writes.requests import BATCH_CHECKS
 from raftpay.server.writes.scope_check import screened, write_violation
-from raftpay.server.writes.write_replies import visible_part
 from tests.ledger.sealed_in_memory import SealedInMemory
-
-pytestmark = pytest.mark.skipif(not native.IS_COMPILED, reason="needs the compiled ledger, and so a C compiler")
 
 F = TransferFlag
 PREFIXES = {"shop": "shop:", "twin": "shop:", "wide": "s", "meek": "shop:", "short": "r", "umlaut": "shöp"}
@@ -169,7 +162,7 @@ class World:
             complaint = scope_violation(operation, USED_BY_BATCH[operation], one, prefix)
             verdicts.append(complaint or run_slices(write_violation(self.ledger, one, name, prefix)))
         assert verdicts[0] == verdicts[1], (name, events)
-        way = "Python" if after.unchecked_positions is None else "partly" if after.unchecked_positions else "compiled"
+        way = "not" if after.unchecked_positions is None else "partly" if after.unchecked_positions else "wholly"
         self.counts[f"{way} {'refused' if verdicts[0] else 'passed'}"] += 1
 
 
@@ -188,8 +181,8 @@ def test_generated_and_damaged_requests_get_the_same_verdicts(seed: int) -> None
         world.compare(Operations.create_transactions if is_whole else Operations.create_transfers, bytes(encoded), name)
 
     assert world.ledger.boundaries[0].number == 2
-    assert world.counts.pop("compiled passed") > 150
-    assert sorted(world.counts) == ["Python passed", "Python refused", "partly passed", "partly refused"]
+    assert world.counts.pop("wholly passed") > 150
+    assert sorted(world.counts) == ["not passed", "not refused", "partly passed", "partly refused"]
 
 
 @pytest.mark.long
@@ -209,27 +202,14 @@ def test_no_single_changed_byte_makes_the_verdicts_differ(operation: object) -> 
         for byte in range(256):
             world.compare(operation, sent[:at] + bytes([byte]) + sent[at + 1 :], "shop")
 
-    assert min(world.counts[way] for way in ("compiled passed", "partly refused", "Python refused")) > 0
+    assert min(world.counts[way] for way in ("wholly passed", "partly refused", "not refused")) > 0
 
 
-def test_every_word_that_begins_a_reserved_id_is_left_to_python() -> None:
-    """The screening knows only these words, and not the patterns."""
-    words = account_scope._PAY_COMMAND_ID.pattern.partition(")")[0].removeprefix("(").split("|")
-    patterns = (*words, account_scope._ISO_MESSAGE_ID.pattern, MARK_PREFIX)
+def test_every_word_that_begins_a_reserved_id_is_listed() -> None:
+    """Only ids that begin with one of these words are matched against the patterns."""
+    words = transfer_scope._PAY_COMMAND_ID.pattern.partition(")")[0].removeprefix("(").split("|")
+    patterns = (*words, transfer_scope.ISO_MESSAGE_ID.pattern, MARK_PREFIX)
 
-    assert {pattern.partition(":")[0].encode() for pattern in patterns} == set(RESERVED_WORDS)
-    rest = account_scope._PAY_COMMAND_ID.pattern.partition(")")[2]
+    assert {pattern.partition(":")[0] for pattern in patterns} == transfer_scope.RESERVED_WORDS
+    rest = transfer_scope._PAY_COMMAND_ID.pattern.partition(")")[2]
     assert rest == r":[0-9a-f]{24}|file:[0-9a-f]{12}:successor$|[0-9a-f]{32}:\d+:\d+$"
-
-
-def test_receipts_hide_the_same_balances() -> None:
-    dice, names = Random(1), (*OWN, *OTHERS, "raftpay acts", "shop:" + "x" * 59)
-    receipts = [Receipt(reason=40, leg=3), Receipt(reason=200, condition=0)]
-    for count in range(40):
-        legs = tuple(MovedLeg(f"t/{at}", *dice.sample(names, 2), dice.getrandbits(count)) for at in range(count))
-        balances = tuple(AccountBalances(id_, 0, 200, 2**count, 2**63 - 1) for id_ in dice.choices(names, k=count))
-        receipts.append(Receipt(2**62, legs, balances))
-    encoded = [*map(msgspec.msgpack.encode, receipts)]
-
-    for prefix in PREFIXES.values():
-        assert native.applying.visible_receipts(encoded, prefix) == [visible_part(one, prefix) for one in encoded]

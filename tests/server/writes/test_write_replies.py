@@ -1,7 +1,5 @@
 """What the reply to a write tells beyond its results, and to whom."""
 
-from types import SimpleNamespace
-
 import pytest
 from msgspec import convert, msgpack
 
@@ -119,14 +117,6 @@ def test_a_receipt_has_only_the_balances_that_its_caller_may_read(service, ids, 
     receipts = convert(call.reply[-1], list[Receipt])
 
     assert [[balance.account_id for balance in receipt.balances] for receipt in receipts] == [accounts] * len(ids)
-
-
-def test_balances_are_hidden_without_the_compiled_ledger_too(service, monkeypatch):
-    monkeypatch.setattr(write_replies, "native", SimpleNamespace(IS_COMPILED=False))
-
-    (receipt,) = service.ask("create_transactions", [order("new")], by=service.grant(SHOP)).reply[-1]
-
-    assert [balance.account_id for balance in convert(receipt, Receipt).balances] == ["shop:till"]
 
 
 @table(

@@ -1,4 +1,4 @@
-# Converts metadata from msgpack to the stored JSON text that ledger/fields.py defines. Part of applying.pyx.
+# Converts metadata from msgpack to the stored JSON text that fields.py defines. Part of log_parser.pyx.
 
 cdef struct Pair:
     Slice key, value
@@ -11,20 +11,18 @@ cdef inline int _compare(Slice one, Slice other) noexcept:
     return memcmp(one.at, other.at, min(one.size, other.size)) or (one.size > other.size) - (one.size < other.size)
 
 
-cdef int _add_pairs(Pair *pairs, int count, const uint8_t *payload, Extent metadata) noexcept:
-    """Merge valid metadata into the sorted `pairs`, where a later value wins. Return the new number of pairs."""
+cdef int _sort_pairs(Pair *pairs, const uint8_t *payload, Extent metadata) noexcept:
+    """Put the pairs of clean metadata into `pairs`, sorted by key. A later value wins. Return their number."""
     cdef Parser parser = Parser(payload, metadata.start, metadata.start + metadata.size, False)
     cdef Pair pair
-    cdef int place
-    if not metadata.size:
-        return count
+    cdef int place, count = 0
     for _ in range(_read_map(&parser)):
         pair.key = _slice(payload, _read_text(&parser))
         pair.value = _slice(payload, _read_text(&parser))
         place = count
         while place and _compare(pairs[place - 1].key, pair.key) >= 0:
             place -= 1
-        if place == count or not _is_same(pairs[place].key, pair.key):
+        if place == count or not is_same(pairs[place].key, pair.key):
             if place < count:
                 memmove(pairs + place + 1, pairs + place, (count - place) * sizeof(Pair))
             count += 1
@@ -44,7 +42,7 @@ cdef inline char *_put_quoted(char *to, Slice text, char following) noexcept:
     cdef Py_ssize_t place, plain = 0
     cdef char byte
     to[0] = c'"'
-    while plain + 8 <= text.size and _needs_no_escape(_word(text.at + plain)):
+    while plain + 8 <= text.size and _needs_no_escape(word_at(text.at + plain)):
         memcpy(to + 1 + plain, text.at + plain, 8)
         plain += 8
     to += 1 + plain
@@ -61,13 +59,18 @@ cdef inline char *_put_quoted(char *to, Slice text, char following) noexcept:
     return to + 2
 
 
-cdef Py_ssize_t _put_metadata(char *start, const uint8_t *payload, Extent shared, Extent own) noexcept:
-    """Write the merged `shared` and `own` metadata as JSON, and return its size, or 0 to leave it to Python.
+# The text is written here first. It takes at most three times the size of the map.
+cdef bytearray _scratch = bytearray()
 
-    Each map must be within its limits. The output needs at most three times their size.
-    """
-    cdef Pair pairs[2 * METADATA_PAIRS_MAX]
-    cdef int place, count = _add_pairs(pairs, _add_pairs(pairs, 0, payload, shared), payload, own)
+
+cdef str _stored_metadata(const uint8_t *payload, Extent metadata):
+    """Return the text for clean metadata, or None if it has a control character or is too long."""
+    if not metadata.size:
+        return ""
+    _make_room(_scratch, 3 * <Py_ssize_t>metadata.size)
+    cdef Pair pairs[PAIRS_ROOM]
+    cdef int place, count = _sort_pairs(pairs, payload, metadata)
+    cdef char *start = bytes_in(_scratch)
     cdef char *to = start + 1
     start[0] = c'{'
     for place in range(count):
@@ -75,5 +78,5 @@ cdef Py_ssize_t _put_metadata(char *start, const uint8_t *payload, Extent shared
         if to != NULL:
             to = _put_quoted(to, pairs[place].value, c',' if place + 1 < count else c'}')
         if to == NULL:
-            return 0
-    return to - start if count <= METADATA_PAIRS_MAX and to - start <= METADATA_BYTES_MAX else 0
+            return None
+    return str_of(Slice(start, to - start)) if to - start <= METADATA_BYTES_MAX else None

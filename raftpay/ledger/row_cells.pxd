@@ -1,0 +1,43 @@
+cimport cython
+from cpython.array cimport array
+from raftpay.ledger cimport row_arithmetic
+from raftpay.native cimport cells
+from raftpay.native.cells cimport Bits, Index, Number, TextColumn
+
+cdef Index _SPARE_CELLS
+
+@cython.final
+cdef class Row:
+    cdef public str id, reference, target_id, caller, metadata, transaction_id
+    cdef public Number amount, target_amount, hold_total, timestamp, timeout_s, expires_at, code
+    cdef public Index row, debit, credit, link, value_date
+    cdef public Bits flags
+    cdef Bits key
+    cdef int clear(self) except -1
+    cdef int load(self, stored) except -1
+    cpdef Number expiry(self)
+    cdef Number captured_before(self) noexcept
+
+@cython.final
+cdef class RowCells:
+    cdef Index first
+    cdef TextColumn ids, _references, _target_ids, _callers, _metadata, _transaction_ids
+    cdef array _debits, _credits, _amounts, _timestamps, _codes, _flags, _links, _target_amounts, _timeouts
+    cdef array _value_dates, _hold_totals, _deadlines
+    cdef list _texts, _numbers
+    cdef Index count(self) noexcept
+    cdef Index debit(self, Index place) except -1
+    cdef Index credit(self, Index place) except -1
+    cdef Bits flags(self, Index place)
+    cdef Index link(self, Index place)
+    cdef int read_move(self, Index place, Row row) except -1
+    cdef int read(self, Index place, Row row) except -1
+    cdef int append(self, Row row) except -1
+    @cython.locals(texts=TextColumn, numbers=array)
+    cdef int roll_back(self) except -1
+    @cython.locals(texts=TextColumn, numbers=array)
+    cdef int reserve(self, Index count, Index id_bytes, Index reference_bytes, Index target_bytes) except -1
+    @cython.locals(texts=TextColumn, numbers=array)
+    cdef int prefetch_cells(self, Index place) except -1
+    cdef void prefetch_texts(self, Index place) noexcept
+    cdef void prefetch_outline(self, Index place) noexcept

@@ -1,0 +1,29 @@
+cimport cython
+from raftpay.ledger cimport events
+from raftpay.ledger.events cimport Event, TransactionEvent, TransferCommand
+from raftpay.ledger.row_cells cimport Row
+from raftpay.ledger.rules.readers cimport IdReader
+from raftpay.ledger.tables.ledger_tables cimport LedgerTables
+from raftpay.ledger.tables.row_store cimport RowStore
+from raftpay.native cimport cells
+from raftpay.native.cells cimport Bits, Index, TextColumn
+
+cdef Bits NOTE, REVERSAL
+cdef Index LEGS_MAX
+
+@cython.final
+cdef class IdLister:
+    cdef LedgerTables _tables
+    cdef RowStore _transfers
+    cdef IdReader _reader
+    cdef TransactionEvent _transaction
+    cdef Row _row
+    cdef TextColumn _ids
+    cdef list _refunded_ids, _reversed_ids
+    cpdef bint is_target_in_memory(self, str target_id) except -1
+    cdef Index _usable_row(self, Bits key, str target_id) except -2
+    cdef int _add(self, str id_) except -1
+    cdef void _add_command(self, TransferCommand command, bint spares_targets, bint spares_transactions)
+    cdef int _add_target(self, Event event, bint is_spared) except -1
+    @cython.locals(needs_disk=bint)
+    cdef int _add_reversed(self, TransactionEvent transaction, bint is_spared) except -1

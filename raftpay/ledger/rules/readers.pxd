@@ -1,0 +1,54 @@
+cimport cython
+from raftpay.ledger cimport events
+from raftpay.ledger.events cimport Event, Events, TransferCommand
+from raftpay.ledger.tables.account_store cimport AccountStore
+from raftpay.ledger.tables.holds cimport PendingTable
+from raftpay.ledger.tables.ledger_tables cimport LedgerTables
+from raftpay.ledger.tables.row_store cimport RowStore
+from raftpay.native cimport cells
+from raftpay.native.cells cimport Bits, Index, Names, NumberLists
+
+cdef Bits PENDING
+cdef Index _HINTED_MIN, _WINDOW
+
+cdef class EventReader:
+    cdef Events source
+    cdef list _window
+    cdef Index _first, _end
+    cpdef int begin(self, Events source) except -1
+    cpdef int end(self) except -1
+    cpdef Event at(self, Index position)
+    cdef int keep_together(self, Index first, Index end) except -1
+    @cython.locals(event=Event)
+    cdef int _load_window(self, Index first, Index end) except -1
+    cdef int _load(self, Index position, Event event) except -1
+    cdef int _look_up(self, Index count) except -1
+
+cdef class AccountReader(EventReader):
+    cdef Names _names
+    @cython.locals(event=Event)
+    cdef int _look_up(self, Index count) except -1
+
+cdef class IdReader(EventReader):
+    cdef RowStore _transfers
+    cdef TransferCommand _command
+    cdef int begin_command(self, TransferCommand command) except -1
+    cpdef int end(self) except -1
+    cdef int _load(self, Index position, Event event) except -1
+    @cython.locals(event=Event, step=Index, has_targets=bint)
+    cdef int _look_up(self, Index count) except -1
+    cdef int _prefetch_target(self, Event event, Index step) except -1
+
+cdef class TransferReader(EventReader):
+    cdef AccountStore _accounts
+    cdef RowStore _transfers
+    cdef PendingTable _pendings
+    cdef NumberLists _lists
+    @cython.locals(event=Event)
+    cdef int _look_up(self, Index count) except -1
+    @cython.locals(event=Event, row=Index)
+    cdef int _prefetch_rows(self, Index count) except -1
+    @cython.locals(event=Event, row=Index)
+    cdef int _prefetch_texts(self, Index count) except -1
+    @cython.locals(event=Event, step=int)
+    cdef int _prefetch_accounts(self, Index count) except -1

@@ -1,0 +1,206 @@
+"""Hands out the events of a command one by one, with their ids' keys and their accounts' numbers. It decides nothing.
+
+Applying a transfer mostly waits for memory. So a reader loads a few dozen events at a time, its *window*, and gives
+hints (native/cells.py) for all that they will need. It does so in steps, because each step finds the addresses for the
+next, and the loads of one step overlap.
+"""
+
+from typing import Final
+
+from raftpay.ledger import events
+from raftpay.ledger.events import DecodedCommand, Event, Events, TransferCommand
+from raftpay.ledger.flags import PENDING
+from raftpay.ledger.tables.ledger_tables import LedgerTables
+from raftpay.ledger.types import CreateTransfers
+from raftpay.native import cells
+
+_WINDOW: Final = 32
+# Hints cost more than they save in a window with fewer events than this.
+_HINTED_MIN: Final = 3
+_NO_COMMAND: Final = DecodedCommand(CreateTransfers([]))
+
+
+class EventReader:
+    """Reads events as they were sent, except that a leg without an id gets its default id."""
+
+    def __init__(self) -> None:
+        # The first items are the events at the positions [_first, _end). All items are used again and again.
+        self._window: list[Event] = []
+        self._first = self._end = 0
+        self.source: Events = _NO_COMMAND
+
+    def begin(self, source: Events) -> None:
+        self.source = source
+        self._first = self._end = 0
+
+    def end(self) -> None:
+        """Let go of the source, which may be large."""
+        self.begin(_NO_COMMAND)
+
+    def at(self, position: int) -> Event:
+        """Return an event, which may be changed. It is valid until one outside the window is asked for."""
+        if not self._first <= position < self._end:
+            self._load_window(position, position + 1)
+        return self._window[position - self._first]
+
+    def keep_together(self, first: int, end: int) -> None:
+        """Bring these events into one window, so that reading them several times loads them once."""
+        if first < end and not (self._first <= first and end <= self._end):
+            self._load_window(first, end)
+
+    def _load_window(self, first: int, end: int) -> None:
+        count = max(end, min(first + _WINDOW, self.source.count)) - first
+        while len(self._window) < count:
+            self._window.append(Event())
+        for index in range(count):
+            event = self._window[index]
+            self._load(first + index, event)
+            if not event.id and event.leg_index >= 0:
+                event.id = events.leg_id(event.transaction_id, event.leg_index)
+        self._first, self._end = first, first + count
+        self._look_up(count)
+
+    def _load(self, position: int, event: Event) -> None:
+        self.source.load(position, event)
+
+    def _look_up(self, count: int) -> None:
+        """Complete the first `count` events of the window, and give hints for them."""
+
+
+class AccountReader(EventReader):
+    def __init__(self, tables: LedgerTables) -> None:
+        super().__init__()
+        self._names = tables.accounts.rows
+
+    def _look_up(self, count: int) -> None:
+        for index in range(count):
+            event = self._window[index]
+            event.key = cells.key_of(event.id)
+            self._names.prefetch(event.key)
+
+
+class IdReader(EventReader):
+    """Reads only what `TransferCommand.load_ids` fills in, for a caller that looks up the rows of the targets."""
+
+    def __init__(self, tables: LedgerTables) -> None:
+        super().__init__()
+        self._transfers = tables.transfers
+
+    def begin_command(self, command: TransferCommand) -> None:
+        self._command = command
+        self.begin(command)
+
+    def end(self) -> None:
+        self.begin_command(_NO_COMMAND)
+
+    def _load(self, position: int, event: Event) -> None:
+        self._command.load_ids(position, event)
+
+    def _look_up(self, count: int) -> None:
+        transfers = self._transfers
+        has_targets = False
+        for index in range(count):
+            event = self._window[index]
+            if event.target_id:
+                has_targets = True
+                event.target_key = cells.key_of(event.target_id)
+                transfers.rows.prefetch(event.target_key)
+                transfers.newest.prefetch(event.target_key)
+        if cells.HAS_HINTS and has_targets:
+            for step in range(2):
+                for index in range(count):
+                    self._prefetch_target(self._window[index], step)
+
+    def _prefetch_target(self, event: Event, step: int) -> None:
+        row = self._transfers.likely_target_row(event.target_key, event.target_id) if event.target_id else -1
+        if row >= 0:
+            columns = self._transfers.cells_of(row)
+            place = self._transfers.place_in(columns, row)
+            if step == 0:
+                columns.prefetch_outline(place)
+            else:
+                columns.ids.prefetch_text(place)
+
+
+class TransferReader(EventReader):
+    """Reads transfers and legs. No account may be opened or removed between `begin` and the last `at`."""
+
+    def __init__(self, tables: LedgerTables) -> None:
+        super().__init__()
+        self._accounts = tables.accounts
+        self._transfers = tables.transfers
+        self._pendings = tables.pendings
+        self._lists = tables.histories.rows.lists
+
+    def _look_up(self, count: int) -> None:
+        names, rows, newest = self._accounts.rows, self._transfers.rows, self._transfers.newest
+        for index in range(count):
+            event = self._window[index]
+            event.key = cells.key_of(event.id)
+            event.target_key = cells.key_of(event.target_id)
+            event.debit_key = cells.key_of(event.debit_account)
+            event.credit_key = cells.key_of(event.credit_account)
+            event.likely_debit = event.likely_credit = cells.NOT_FOUND
+            if cells.HAS_HINTS:
+                rows.prefetch(event.key)
+                if event.target_id:
+                    rows.prefetch(event.target_key)
+                    newest.prefetch(event.target_key)
+                else:
+                    names.prefetch(event.debit_key)
+                    names.prefetch(event.credit_key)
+        if cells.HAS_HINTS and count >= _HINTED_MIN:
+            self._prefetch_rows(count)
+            self._prefetch_texts(count)
+            self._prefetch_accounts(count)
+        for index in range(count):
+            event = self._window[index]
+            event.debit = event.credit = cells.NOT_FOUND
+            if event.debit_account:
+                event.debit = names.find(event.debit_key, event.debit_account, event.likely_debit)
+            if event.credit_account:
+                event.credit = names.find(event.credit_key, event.credit_account, event.likely_credit)
+
+    def _prefetch_rows(self, count: int) -> None:
+        """Give hints for the cells of each target, or else for the places of the ids of the likely accounts."""
+        transfers, names, ids = self._transfers, self._accounts.rows, self._accounts.ids
+        for index in range(count):
+            event = self._window[index]
+            if not event.target_id:
+                event.likely_debit, event.likely_credit = names.guess(event.debit_key), names.guess(event.credit_key)
+                ids.prefetch_end(event.likely_debit)
+                ids.prefetch_end(event.likely_credit)
+            elif (row := transfers.likely_target_row(event.target_key, event.target_id)) >= 0:
+                columns = transfers.cells_of(row)
+                columns.prefetch_cells(transfers.place_in(columns, row))
+
+    def _prefetch_texts(self, count: int) -> None:
+        """Give hints for the texts of each target, or else for the ids of the likely accounts."""
+        transfers, ids = self._transfers, self._accounts.ids
+        for index in range(count):
+            event = self._window[index]
+            if not event.target_id:
+                ids.prefetch_text(event.likely_debit)
+                ids.prefetch_text(event.likely_credit)
+            elif (row := transfers.likely_target_row(event.target_key, event.target_id)) >= 0:
+                columns = transfers.cells_of(row)
+                place = transfers.place_in(columns, row)
+                columns.prefetch_texts(place)
+                event.likely_debit, event.likely_credit = columns.debit(place), columns.credit(place)
+                if columns.flags(place) & PENDING:
+                    self._pendings.prefetch(columns.link(place))
+
+    def _prefetch_accounts(self, count: int) -> None:
+        accounts, lists = self._accounts, self._lists
+        for step in range(4):
+            for index in range(count):
+                event = self._window[index]
+                debit, credit = event.likely_debit, event.likely_credit
+                if debit >= 0 and credit >= 0:
+                    lists.prefetch(debit, step)
+                    lists.prefetch(credit, step)
+                    if step == 0:
+                        accounts.prefetch(debit, credit)
+                    elif step == 2:
+                        accounts.prefetch_saved(debit)
+                        accounts.prefetch_saved(credit)

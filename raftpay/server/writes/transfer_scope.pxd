@@ -1,0 +1,38 @@
+cimport cython
+from raftpay.ledger.events cimport Event, TransactionEvent, TransferCommand
+from raftpay.ledger.row_cells cimport Row
+from raftpay.ledger.rules cimport permissions
+from raftpay.ledger.rules.readers cimport EventReader, TransferReader
+from raftpay.ledger.tables.ledger_tables cimport LedgerTables
+from raftpay.native cimport cells
+from raftpay.native.cells cimport Bits, Index, Number
+
+cdef Bits ADJUST, HAS_TARGET, LIMITS_CREDITS, LIMITS_DEBITS, LINKED, PENDING, POST, REVERSAL, TARGETS_HOLD, VOID
+cdef Bits _IMPORTED_HOLD, _NEEDS_OWN_CREDIT_ACCOUNT, _UNDOABLE
+cdef Index FILE_HASH_LENGTH
+
+cpdef str request_violation(TransferCommand command, str prefix)
+cdef str _transaction_violation(TransactionEvent transaction, EventReader legs, str prefix)
+cdef str _transfers_violation(EventReader reader, Index first, Index end, str prefix, str operation_name)
+cdef str _foreign_account_of(Event event, str prefix)
+cdef bint _only_records_file(Event event) except -1
+cdef bint _is_of_nothing(Event event) noexcept
+cdef bint _may_be_reserved(str id_) except -1
+cdef str _iso_account_of(str id_)
+cdef str _id_violation(str id_)
+cdef bytearray _positions_undone_by_others(TransferCommand command)
+cpdef list events_at(TransferCommand command, positions)
+cdef bint _needs_other_records(Event event, Row target) except -1
+
+@cython.final
+cdef class TransferScope:
+    cdef LedgerTables _tables
+    cdef str _caller, _prefix
+    cpdef str debited(self, Event event, Row target, Number hold_total)
+    cpdef str reversibly_credited(self, Event event, Row target)
+    cpdef str debit_violation(self, str account_id)
+    cpdef str credit_violation(self, str account_id)
+    cdef Index _number_of(self, str account_id) noexcept
+    cpdef list doubtful_positions(self, TransferCommand command)
+    @cython.locals(target=Row)
+    cdef bint _passes(self, Event event, Row row) except -1

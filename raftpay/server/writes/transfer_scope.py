@@ -1,0 +1,288 @@
+"""What a limited caller's transfers and transactions may do, event by event. account_scope.py lists the rules.
+
+`request_violation` needs only the request. `TransferScope` also reads the accounts, and is given each event's *target*,
+the hold that it settles or the payment that it reverses. A *violation* is the reason for a refusal, or "" for none.
+
+The checks of `TransferScope` are used twice. `doubtful_positions` runs them at once, on the targets that are in memory.
+It passes an event only because of facts that never change, such as a row or the flags of an existing account. For the
+other events, scope_check.py finds out which are retries, reads their targets from disk, and runs the same checks.
+"""
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from raftpay.ledger.events import Event, TransactionEvent, TransferCommand, leg_id
+from raftpay.ledger.flags import (
+    ADJUST,
+    BALANCING_CREDIT,
+    CLOSING_CREDIT,
+    HAS_TARGET,
+    IMPORTED,
+    LIMITS_CREDITS,
+    LIMITS_DEBITS,
+    LINKED,
+    PENDING,
+    POST,
+    REVERSAL,
+    TARGETS_HOLD,
+    VOID,
+)
+from raftpay.ledger.internal_accounts import FILE_HASH_LENGTH, FILES_ACCOUNT, MARK_PREFIX, RUNS_ACCOUNT
+from raftpay.ledger.row_cells import Row
+from raftpay.ledger.rules import permissions
+from raftpay.ledger.rules.readers import EventReader, TransferReader
+from raftpay.ledger.tables.ledger_tables import LedgerTables
+from raftpay.native import cells
+
+# These match the transfer ids that `raftpay pay` generates (see payment_files/ids.py). Callers limited to
+# some accounts must not use them: the ids are predictable, and taking one would block somebody else's payment file.
+# The first two patterns are for the transfers that record a file, and _WHOLE_PAYMENT_ID for the file's payments.
+_START_OF_REGISTER_ID: Final = r"(file|name|run|through|done|ids|again|like:\d+):[0-9a-f]{24}"
+_SUCCESSOR_ID: Final = r"file:[0-9a-f]{12}:successor$"
+_FILE_HASH: Final = "[0-9a-f]{" + str(FILE_HASH_LENGTH) + "}"
+_WHOLE_PAYMENT_ID: Final = _FILE_HASH + r":\d+:\d+$"
+_PAY_COMMAND_ID: Final = re.compile(f"{_START_OF_REGISTER_ID}|{_SUCCESSOR_ID}|{_WHOLE_PAYMENT_ID}")
+# This matches the transfer ids of an ISO 20022 message (payment_files/iso20022/submission.py). Such an id names an
+# account, and only that account's owner may use it. The owner may also use it for a zero transfer between the internal
+# accounts in which `raftpay pay` records its files.
+ISO_MESSAGE_ID: Final = re.compile(r"iso:(?P<account>.*):[0-9a-f]{16}(:[0-9]{1,8}|:done)?")
+# Each reserved id begins with one of these words and a colon, or with 32 characters and a colon. No other id is worth
+# matching against the patterns.
+RESERVED_WORDS: Final = frozenset(("file", "name", "run", "through", "done", "ids", "again", "like", "iso", "raftpay"))
+# A limited caller may send a transfer with one of these flags only to its own account. Otherwise it could close
+# another's account, or learn its balance (from a balancing transfer) or its opening time (from an import).
+_NEEDS_OWN_CREDIT_ACCOUNT: Final = CLOSING_CREDIT | BALANCING_CREDIT | IMPORTED
+_IMPORTED_HOLD: Final = IMPORTED | PENDING
+# A transfer with one of these flags can be undone at no cost, so a caller could use it to test another's balance.
+_UNDOABLE: Final = LINKED | PENDING
+
+
+def describe_foreign_account(operation_name: str, account_id: str) -> str:
+    used = f"uses {account_id!r}" if account_id else "does not name the account that it uses"
+    return f"{operation_name} {used}"
+
+
+def request_violation(command: TransferCommand, prefix: str) -> str:
+    """Return why a caller limited to `prefix` may not send this request, whatever the ledger's state."""
+    reader = EventReader()
+    reader.begin(command)
+    if not command.transaction_count:
+        return _transfers_violation(reader, 0, command.count, prefix, "create_transfers")
+    transaction = TransactionEvent()
+    for number in range(command.transaction_count):
+        command.load_transaction(number, transaction)
+        violation = _transaction_violation(transaction, reader, prefix)
+        if violation:
+            return violation
+    return ""
+
+
+def _transaction_violation(transaction: TransactionEvent, legs: EventReader, prefix: str) -> str:
+    name = "create_transactions"
+    iso_account = _iso_account_of(transaction.id)
+    if iso_account is not None and not permissions.is_in_prefix(iso_account, prefix):
+        return describe_foreign_account(name, iso_account)
+    for condition in transaction.conditions:
+        if not permissions.is_in_prefix(condition.account_id, prefix):
+            return describe_foreign_account(name, condition.account_id)
+    return _id_violation(transaction.id) or _transfers_violation(legs, transaction.first, transaction.end, prefix, name)
+
+
+def _transfers_violation(reader: EventReader, first: int, end: int, prefix: str, operation_name: str) -> str:
+    for position in range(first, end):
+        event = reader.at(position)
+        account_id = _foreign_account_of(event, prefix)
+        if account_id is not None:
+            return describe_foreign_account(operation_name, account_id)
+        violation = _id_violation(event.id)
+        if violation:
+            return violation
+        # This rule comes from release 0.2.0, which recorded a hold's owner by adding a mark to its batch
+        # (ownership_marks.py). An imported hold could get no mark, because a batch is imported as a whole.
+        if (event.flags & _IMPORTED_HOLD) == _IMPORTED_HOLD:
+            return f"{event.id!r} is an imported hold, which only a payer for all accounts may place"
+    return ""
+
+
+def _foreign_account_of(event: Event, prefix: str) -> str | None:
+    """Return an account that the caller must own to send this transfer, but does not, or None.
+
+    The accounts of a post, void or reversal come from its target, and are checked in ledger/rules/permissions.py.
+    """
+    iso_account = _iso_account_of(event.id)
+    if iso_account is not None:
+        if not permissions.is_in_prefix(iso_account, prefix):
+            return iso_account
+        if _only_records_file(event):
+            return None
+    if not event.flags & HAS_TARGET and not permissions.is_in_prefix(event.debit_account, prefix):
+        return event.debit_account
+    if event.flags & _NEEDS_OWN_CREDIT_ACCOUNT and not permissions.is_in_prefix(event.credit_account, prefix):
+        return event.credit_account
+    return None
+
+
+def _only_records_file(event: Event) -> bool:
+    """Return whether this is a plain transfer of nothing between the internal accounts of `raftpay pay`."""
+    is_internal = event.debit_account == FILES_ACCOUNT and event.credit_account == RUNS_ACCOUNT
+    return is_internal and _is_of_nothing(event) and not event.flags & ~LINKED
+
+
+def _is_of_nothing(event: Event) -> bool:
+    return event.has_amount and event.amount == 0
+
+
+def _may_be_reserved(id_: str) -> bool:
+    colon = id_.find(":")
+    return colon >= 0 and (colon == FILE_HASH_LENGTH or id_[:colon] in RESERVED_WORDS)
+
+
+def _iso_account_of(id_: str) -> str | None:
+    match = ISO_MESSAGE_ID.fullmatch(id_) if id_.startswith("iso:") else None
+    return None if match is None else match["account"]
+
+
+def _id_violation(id_: str) -> str:
+    if not _may_be_reserved(id_):
+        return ""
+    if _PAY_COMMAND_ID.match(id_):
+        return f"ids like {id_!r} are those of `raftpay pay`: begin yours with a name of your own"
+    if id_.startswith(MARK_PREFIX):
+        return f"ids like {id_!r} are reserved for the nodes: begin yours with a name of your own"
+    return ""
+
+
+def _positions_undone_by_others(command: TransferCommand) -> bytearray:
+    """Return a byte for each event, which is 1 for a leg that a later leg or a condition can undo, as if LINKED."""
+    marks = bytearray(command.count)
+    transaction = TransactionEvent()
+    for number in range(command.transaction_count):
+        command.load_transaction(number, transaction)
+        for position in range(transaction.first, transaction.end if transaction.conditions else transaction.end - 1):
+            marks[position] = 1
+    return marks
+
+
+def events_at(command: TransferCommand, positions: Iterable[int]) -> list[Event]:
+    """Return these transfers or legs for `TransferScope`, each in an object of its own."""
+    are_undone = _positions_undone_by_others(command)
+    events = []
+    for position in positions:
+        event = Event()
+        command.load(position, event)
+        if not event.id and event.leg_index >= 0:
+            event.id = leg_id(event.transaction_id, event.leg_index)
+        if are_undone[position]:
+            event.flags |= LINKED
+        events.append(event)
+    return events
+
+
+class TransferScope:
+    """Checks the events of a caller limited to `prefix` against the ledger."""
+
+    def __init__(self, tables: LedgerTables, caller: str, prefix: str) -> None:
+        self._tables = tables
+        self._caller = caller
+        self._prefix = prefix
+
+    def debited(self, event: Event, target: Row | None, hold_total: int) -> str:
+        """Return the caller's own account from which the event pays, reserves or refunds more money, or "".
+
+        `hold_total` is what the target has captured and reserves so far.
+        """
+        if not event.flags & HAS_TARGET:
+            account_id = "" if _is_of_nothing(event) else event.debit_account
+        elif target is not None and event.flags & REVERSAL:
+            account_id = self._tables.accounts.ids.text(target.credit)
+        elif target is not None and event.flags & ADJUST and event.amount > hold_total:
+            account_id = self._tables.accounts.ids.text(target.debit)
+        else:
+            return ""
+        return account_id if permissions.is_in_prefix(account_id, self._prefix) else ""
+
+    def reversibly_credited(self, event: Event, target: Row | None) -> str:
+        """Return another caller's account that the event credits reversibly, as a hold or a linked transfer, or ""."""
+        if event.flags & _UNDOABLE and not event.flags & HAS_TARGET:
+            account_id = event.credit_account
+        elif target is not None and event.flags & LINKED and not event.flags & TARGETS_HOLD:
+            # A reversal credits the account that its target debited.
+            account_id = self._tables.accounts.ids.text(target.debit)
+        else:
+            return ""
+        return "" if permissions.is_in_prefix(account_id, self._prefix) else account_id
+
+    def debit_violation(self, account_id: str) -> str:
+        """Return why the caller may not debit this account of its own."""
+        account = self._number_of(account_id)
+        # A missing account is refused too, because it could be opened without a limit before this write is applied.
+        if account == cells.NOT_FOUND:
+            return f"there is no account {account_id!r} to debit. Correct the id or open the account, and send it again"
+        if not self._tables.accounts.guards_of(account) & LIMITS_DEBITS:
+            return (
+                f"{account_id!r} has no overdraft limit, so a debit could create money. Use an account that was opened "
+                "with --no-overdraft or --overdraft-limit, or send it with a token for all accounts"
+            )
+        return ""
+
+    def credit_violation(self, account_id: str) -> str:
+        """Return why the caller may not credit another's account reversibly.
+
+        That applies to an account whose credits must not exceed its debits. A caller could find out its balance for
+        free, by trying credits and undoing them.
+        """
+        account = self._number_of(account_id)
+        if account != cells.NOT_FOUND and self._tables.accounts.guards_of(account) & LIMITS_CREDITS:
+            return f"pay {account_id!r} without PENDING or conditions, either alone or as the last of a chain"
+        return ""
+
+    def _number_of(self, account_id: str) -> int:
+        return self._tables.accounts.number_of(cells.key_of(account_id), account_id)
+
+    def doubtful_positions(self, command: TransferCommand) -> list[int] | None:
+        """Return the positions of the events that scope_check.py must check, or None if it must check everything."""
+        transaction = TransactionEvent()
+        for number in range(command.transaction_count):
+            command.load_transaction(number, transaction)
+            if transaction.reverses:
+                return None
+        are_undone = _positions_undone_by_others(command)
+        reader = TransferReader(self._tables)
+        reader.begin(command)
+        row = Row()
+        doubtful = []
+        for position in range(command.count):
+            event = reader.at(position)
+            if are_undone[position]:
+                event.flags |= LINKED
+            if not self._passes(event, row):
+                doubtful.append(position)
+        return doubtful
+
+    def _passes(self, event: Event, row: Row) -> bool:
+        """Return whether the event certainly passes. `row` is room for its target."""
+        target = None
+        if event.target_id:
+            number = self._tables.transfers.target_row(event.target_key, event.target_id)
+            if number == cells.NOT_FOUND:
+                return False
+            target = self._tables.transfers.read(number, row)
+            if _needs_other_records(event, target):
+                return False
+            if not permissions.may_target(self._tables, self._caller, event.flags, target):
+                return False
+        # A hold's total can fall, so any new total counts as a raise here.
+        debited = self.debited(event, target, 0)
+        if debited and self.debit_violation(debited):
+            return False
+        credited = self.reversibly_credited(event, target)
+        return not credited or (self._number_of(credited) != cells.NOT_FOUND and not self.credit_violation(credited))
+
+
+def _needs_other_records(event: Event, target: Row) -> bool:
+    """Return whether the verdict depends on the marks of an old hold, or on the other legs of a hold's transaction."""
+    if target.flags & PENDING and not target.caller:
+        return True
+    may_end_whole_transaction = event.leg_index >= 0 and event.flags & (POST | VOID) != 0 and not event.has_amount
+    return may_end_whole_transaction and target.transaction_id != ""
