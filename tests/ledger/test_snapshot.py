@@ -9,7 +9,7 @@ import pytest
 from msgspec import structs
 
 from raftpay.ledger import Ledger
-from raftpay.ledger.row import RowBlock
+from raftpay.ledger.row import RowBlock, joined_texts
 from raftpay.ledger.snapshot.digest import HasherState
 from raftpay.ledger.snapshot.messages import PART_ROWS, LedgerSnapshotVersionError
 from raftpay.ledger.snapshot.writer import LedgerSnapshot
@@ -127,7 +127,7 @@ def test_balances_that_do_not_follow_from_the_transfers_are_refused() -> None:
         (lambda snapshot: snapshot._blocks[-1].links.__setitem__(-2, 77), "has the slot of another row"),
         (lambda snapshot: snapshot._blocks[-1].debits.__setitem__(0, ACCOUNTS), "names an account"),
         (
-            lambda snapshot: setattr(snapshot._blocks[-1], "ids", ["t0", *snapshot._blocks[-1].ids[1:]]),
+            lambda snapshot: setattr(snapshot._blocks[-1], "ids", joined_texts([["t0"], snapshot._blocks[-1].ids[1:]])),
             "the same transfer id twice",
         ),
         (

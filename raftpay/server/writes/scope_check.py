@@ -24,11 +24,7 @@ from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import CALLERS_VERSION
 from raftpay.server.load.write_queue import QueuedWrite
 from raftpay.server.rpc.calls import FORBIDDEN
-from raftpay.server.writes.account_scope import (
-    is_visible_to,
-    scope_refusal,
-    whole_actions,
-)
+from raftpay.server.writes.account_scope import is_visible_to, scope_refusal, whole_actions
 from raftpay.server.writes.ownership_marks import foreign_hold
 from raftpay.server.writes.requests import CheckedRequest
 from raftpay.server.writes.transfer_scope import TransferScope, events_at, request_violation
