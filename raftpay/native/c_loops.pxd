@@ -1,7 +1,6 @@
 # The primitives of loops.py in C. None of them touches memory outside the buffers that it is given.
 # All are inline, so this file needs no extension. A typed module cimports it under the name `loops`.
 
-from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.pystate cimport PyThreadState
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.string cimport memchr, memcpy
@@ -9,6 +8,8 @@ from libc.string cimport memchr, memcpy
 cdef extern from "Python.h":
     PyThreadState *release_gil "PyEval_SaveThread" () noexcept nogil
     void take_gil "PyEval_RestoreThread" (PyThreadState *thread) noexcept nogil
+    const char *PyBytes_AS_STRING(bytes data) noexcept nogil
+    Py_ssize_t PyBytes_GET_SIZE(bytes data) noexcept nogil
 
 cdef extern from *:
     ctypedef unsigned long long Wide "unsigned __int128"
@@ -60,13 +61,13 @@ cdef inline Index find(const uint8_t[::1] data, uint8_t byte, Index start, Index
     return found - data._data if found != NULL else -1
 
 
-cdef inline Word _ordered(const char *text) noexcept:
+cdef inline Word _ordered(const char *text) noexcept nogil:
     cdef uint64_t word
     memcpy(&word, text, 8)
     return _swapped(word)
 
 
-cdef inline int compare(bytes one, Index start, bytes other, Index other_start, Index size) noexcept:
+cdef inline int compare(bytes one, Index start, bytes other, Index other_start, Index size) noexcept nogil:
     if not (_fits(start, size, PyBytes_GET_SIZE(one)) and _fits(other_start, size, PyBytes_GET_SIZE(other))):
         return 0
     cdef const char *first = PyBytes_AS_STRING(one) + start
@@ -84,7 +85,9 @@ cdef inline int compare(bytes one, Index start, bytes other, Index other_start, 
     return 0
 
 
-cdef inline Word weighted_sum(const uint32_t[::1] cells, Index start, Index count, const Word[::1] factors) noexcept nogil:
+cdef inline Word weighted_sum(
+    const uint32_t[::1] cells, Index start, Index count, const Word[::1] factors
+) noexcept nogil:
     cdef Word total = 0
     cdef Index place
     if _fits(start, count, len(cells)):

@@ -16,7 +16,9 @@ cdef inline Index _block_of(Word fingerprint, Word id_blocks, Word other_blocks)
 cdef inline Index _bit_of(Word state) noexcept nogil
 
 @cython.locals(start=Index, state=Word, bit=Index, one=Word)
-cpdef Index fill(uint32_t[::1] blocks, Index first, const Word[::1] hashes, Word id_blocks, Word other_blocks) except -1 nogil
+cpdef Index fill(
+    uint32_t[::1] blocks, Index first, const Word[::1] hashes, Word id_blocks, Word other_blocks
+) except -1 nogil
 
 @cython.locals(has_all=Word)
 cdef inline bint _has(const uint32_t[::1] blocks, Index start, Word state) noexcept

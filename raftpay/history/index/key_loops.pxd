@@ -20,10 +20,13 @@ cpdef Index find_pairs(
     const uint8_t[::1] data, const Index[::1] ends, Index[::1] pair_starts, Index[::1] pair_ends, Index[::1] pair_rows
 ) except -1 nogil
 
-cdef inline Index _family_at(bytes data, Index start, Index end) except -1
+cdef inline Index _family_at(bytes data, Index start, Index end) except -1 nogil
 
-@cython.locals(least=Index[::1], greatest=Index[::1], size_max=Index, start=Index, end=Index, family=Index, size=Index)
+@cython.locals(size_max=Index, end=Index)
 cpdef dict bounds_of(bytes data, const Index[::1] ends)
+
+@cython.locals(start=Index, end=Index, family=Index)
+cdef void _find_bounds(bytes data, const Index[::1] ends, Index[::1] least, Index[::1] greatest) except * nogil
 
 @cython.locals(inside=Index[::1], least=bytes, greatest=bytes, is_listed=bint)
 @cython.locals(count=Index, kept=Index, known_family=Index, place=Index, start=Index, end=Index)

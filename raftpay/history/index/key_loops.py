@@ -1,8 +1,8 @@
 # cython: wraparound=False
 """The loops that hash keys, compare ids and find the pairs in metadata. key_loops.pxd has their types.
 
-Texts are passed as their concatenated UTF-8 and the offset at which each ends. The event loop hashes and compares ids
-too, so those loops keep the GIL: it would have to wait to get it back.
+Texts are passed as their concatenated UTF-8 and the offset at which each ends. `fingerprints` and `within` keep the
+GIL, because the event loop calls them too, and would have to wait to get it back.
 """
 
 from array import array
@@ -99,23 +99,9 @@ def bounds_of(data: bytes, ends: Cells) -> Bounds:
     for place in range(len(ends)):
         size_max = max(size_max, ends[place] - end)
         end = ends[place]
-    # Where each family's smallest and largest id start, or -1. All ids of a family have one size.
     least = array("q", [-1] * (size_max + 1))
-    greatest = array("q", [-1] * (size_max + 1))
-    end = 0
-    for place in range(len(ends)):
-        start = end
-        end = ends[place]
-        if start == end:
-            continue
-        family = _family_at(data, start, end)
-        size = end - start
-        if least[family] < 0:
-            least[family] = greatest[family] = start
-        elif loops.compare(data, start, data, greatest[family], size) > 0:
-            greatest[family] = start
-        elif loops.compare(data, start, data, least[family], size) < 0:
-            least[family] = start
+    greatest = least[:]
+    _find_bounds(data, ends, least, greatest)
     bounds = {}
     for family in range(size_max + 1):
         if least[family] >= 0:
@@ -125,6 +111,27 @@ def bounds_of(data: bytes, ends: Cells) -> Bounds:
                 data[greatest[family] : greatest[family] + size],
             )
     return bounds
+
+
+def _find_bounds(data: bytes, ends: Cells, least: Cells, greatest: Cells) -> None:
+    """Replace the -1 of each family that has ids by where its smallest and its largest start. All have one size."""
+    thread = loops.release_gil()
+    try:
+        end = 0
+        for place in range(len(ends)):
+            start = end
+            end = ends[place]
+            if start == end:
+                continue
+            family = _family_at(data, start, end)
+            if least[family] < 0:
+                least[family] = greatest[family] = start
+            elif loops.compare(data, start, data, greatest[family], end - start) > 0:
+                greatest[family] = start
+            elif loops.compare(data, start, data, least[family], end - start) < 0:
+                least[family] = start
+    finally:
+        loops.take_gil(thread)
 
 
 def within(data: bytes, ends: Cells, places: "Cells | None", bounds: Bounds) -> "array[int]":
