@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from raftpay import native
 from raftpay.errors import CorruptionError, DiskFullError
 from raftpay.history import derivation
 from raftpay.history import derive_all as deriving
@@ -180,8 +179,6 @@ def test_an_index_file_that_is_damaged_before_its_merge_is_rebuilt(tmp_path, sma
 def test_segments_are_derived_on_all_threads_unless_they_are_large(
     tmp_path, small_merges, monkeypatch, bytes_max, at_once
 ):
-    if not native.IS_COMPILED:
-        pytest.skip("only the compiled decoder reads the size of a segment")
     with_segments(tmp_path, 6)
     monkeypatch.setattr(deriving, "_THREADS", 6)
     monkeypatch.setattr(deriving, "_IN_PROGRESS_BYTES_MAX", bytes_max)

@@ -76,9 +76,8 @@ def test_a_merged_run_leads_from_each_key_to_its_rows_in_order(sizes, monkeypatc
             assert [*whole.ordinals(one, part[::-1])] == expected[::-1]
 
 
-@compiled
 @pytest.mark.parametrize("size", [0, 1, 341, 342, 5000, 120_000])
-def test_compiled_code_finds_the_same_few_and_leaves_damage_to_python(tmp_path, size):
+def test_a_few_keys_are_found_on_any_page_unless_that_is_damaged(tmp_path, size):
     dice, disk = Random(size), RealDisk(tmp_path)
     disk.make_folder("index")
     frequent = [0, 2**63, 2**64 - 1, dice.getrandbits(64)]
@@ -88,8 +87,7 @@ def test_compiled_code_finds_the_same_few_and_leaves_damage_to_python(tmp_path, 
         rows.setdefault(one, []).append(ordinal)
     # Those at the ends of pages, too.
     keys_ = [*frequent, 17, *sorted(hashes)[340::341], *sorted(hashes)[::341]]
-    with closing(reader(disk, "index/0", head)) as whole, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(IndexRun, "ordinals", None)
+    with closing(reader(disk, "index/0", head)) as whole:
         for asked in (*([one] for one in keys_), keys_[3:9]):
             expected = [ordinal for one in asked for ordinal in rows.get(one, [])]
             for count_max, is_sifted in ((2, True), (size, False)):
