@@ -18,7 +18,7 @@ cpdef Index search(array ascending, long long wanted) except -2:
     assert ascending.ob_descr.itemsize == 8
     cdef const int64 *numbers = ascending.data.as_longlongs
     cdef Py_ssize_t low = 0, half, count = size(ascending), guess
-    if count > 2 * NEAR and numbers[0] <= wanted < numbers[count - 1]:
+    if count > 8 * NEAR and numbers[0] <= wanted < numbers[count - 1]:
         # Interpolate first, because the numbers are often evenly spread and each bisection step waits for memory.
         guess = <Py_ssize_t>(<double>(wanted - numbers[0]) / (numbers[count - 1] - numbers[0]) * (count - 1))
         guess = min(max(guess - NEAR, 0), count - 1 - 2 * NEAR)

@@ -7,11 +7,13 @@ cdef class Packer:
 
     cdef int _put_head(self, int kind, Bits number, int size_bytes) except -1:
         """Write the byte `kind`, and then the last `size_bytes` bytes of the number in big-endian order."""
-        cdef char *to = <char *>grow(self._bytes, 9)
+        cdef array packed = self._bytes
+        make_room(packed, 9, 1)
+        cdef char *to = packed.data.as_chars + size(packed)
         cdef Bits ordered = swapped(number << (64 - 8 * size_bytes)) if size_bytes else 0
+        set_size(packed, size(packed) + 1 + size_bytes)
         to[0] = <char>kind
         memcpy(to + 1, &ordered, 8)
-        set_size(self._bytes, size(self._bytes) - 8 + size_bytes)
         return 0
 
     cpdef int put_array(self, Index count) except -1:

@@ -248,7 +248,8 @@ class TransferScope:
             if transaction.reverses:
                 return None
         are_undone = _positions_undone_by_others(command)
-        reader = TransferReader(self._tables)
+        # That reader's hints pay only for targets.
+        reader = TransferReader(self._tables) if command.target_bytes else EventReader()
         reader.begin(command)
         row = Row()
         doubtful = []
@@ -264,7 +265,7 @@ class TransferScope:
         """Return whether the event certainly passes. `row` is room for its target."""
         target = None
         if event.target_id:
-            number = self._tables.transfers.target_row(event.target_key, event.target_id)
+            number = self._tables.transfers.target_row(cells.key_of(event.target_id), event.target_id)
             if number == cells.NOT_FOUND:
                 return False
             target = self._tables.transfers.read(number, row)
