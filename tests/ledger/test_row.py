@@ -8,7 +8,8 @@ import pytest
 from msgspec.structs import astuple
 
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger, Transfer, TransferFlag
-from raftpay.ledger.row import columns_of, joined_texts
+from raftpay.ledger.row import RowColumns, columns_of, joined_texts
+from raftpay.ledger.row_cells import RowCells
 from raftpay.ledger.snapshot.messages import PART_ROWS, RetainedHoldsPart, packed_message, read_ledger_snapshot
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.snapshot.writer import _packed_rows
@@ -56,3 +57,11 @@ def test_an_image_has_the_open_holds_of_dropped_blocks_in_full_parts(open_count:
     assert all(len(part.movements) == PART_ROWS for part in parts[:-1])
     stored = (RetainedHoldsPart([astuple(row)[: 1 + len(columns_of(4))] for row in part.movements]) for part in parts)
     assert all(packed_message(part) in snapshot for part in stored)
+
+
+def test_a_column_of_another_width_is_refused_before_its_cells_are_read() -> None:
+    columns = RowColumns()
+    columns.amounts = array("i")
+
+    with pytest.raises(TypeError, match="found a column of the type 'i', expected 'q'"):
+        RowCells(columns, 0)
