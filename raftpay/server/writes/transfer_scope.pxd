@@ -1,4 +1,5 @@
 cimport cython
+from raftpay.ledger cimport system_rows
 from raftpay.ledger.events cimport Event, TransactionEvent, TransferCommand
 from raftpay.ledger.row_cells cimport Row
 from raftpay.ledger.rules cimport permissions

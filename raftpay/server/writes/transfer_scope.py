@@ -12,6 +12,7 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
+from raftpay.ledger import system_rows
 from raftpay.ledger.events import Event, TransactionEvent, TransferCommand, leg_id
 from raftpay.ledger.flags import (
     ADJUST,
@@ -286,4 +287,5 @@ def _needs_other_records(event: Event, target: Row) -> bool:
     if target.flags & PENDING and not target.caller:
         return True
     may_end_whole_transaction = event.leg_index >= 0 and event.flags & (POST | VOID) != 0 and not event.has_amount
-    return may_end_whole_transaction and target.transaction_id != ""
+    # A later row of a changed hold does not say whether a transaction placed the hold.
+    return may_end_whole_transaction and (target.transaction_id != "" or system_rows.is_successor(target.flags))
