@@ -56,7 +56,7 @@ sanitize: .venv .venv/test ## Test the compiled code with the memory sanitizers
 	cd .venv-sanitize && CFLAGS="-g -O1 -UNDEBUG -fsanitize=address,undefined -fno-sanitize-recover=all -DRAFTPAY_HASH_MASK=0xFFFFF" ../$(BIN)/python hatch_build.py
 	cd .venv-sanitize && export LD_PRELOAD="$$(gcc -print-file-name=libasan.so) $$(gcc -print-file-name=libubsan.so)" \
 		ASAN_OPTIONS=detect_leaks=0 PYTHONMALLOC=malloc && \
-		../$(BIN)/python -m tests.ledger.both_ways --for $(SANITIZE_SECONDS) && ../$(BIN)/python -m pytest -q --capture=sys -k 'not under_a_limit' tests/history/test_account_history.py tests/history/test_quick_replies.py tests/history/index/test_lookup_records.py tests/history/index/test_account_index.py tests/history/test_queries.py tests/ledger
+		../$(BIN)/python -m tests.ledger.both_ways --for $(SANITIZE_SECONDS) && ../$(BIN)/python -m pytest -q --capture=sys -k 'not under_a_limit' tests/history/test_replies.py tests/history/index/test_lookup_records.py tests/history/index/test_account_index.py tests/history/test_queries.py tests/ledger
 
 # The commit is the seed, so a second run goes on with the same draw. See ARGS=--help.
 mutants: .venv .venv/programs ## Count how many of 200 random bugs the tests catch

@@ -24,7 +24,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from typing import Self
 
-from raftpay import native
 from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, HistoryMissingError, StorageError
 from raftpay.history import chain
 from raftpay.history.chain import Manifest, catalog_name, file_name, lookup_name, manifest_of
@@ -74,8 +73,6 @@ class Archive:
     by_account_type = AccountSegmentIndex
     # At most this many lookup files stay open. Others are opened when they are needed, off the event loop.
     open_max = 64
-    # Whether the rows of an account are read by compiled code instead of Python (account_history.py).
-    is_compiled = native.IS_COMPILED
 
     def __init__(self, disk: Disk, cluster_id: str, store: TableStore | None, cache_bytes: int) -> None:
         """Create an empty archive object. Use `Archive.open`, which also loads the segments."""

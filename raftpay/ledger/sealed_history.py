@@ -100,7 +100,7 @@ class RowQuery(Struct, frozen=True):
     # The time range is in nanoseconds and includes both ends.
     time_from: int = 0
     time_to: int = TIME_MAX
-    # Unless this is True, the balances of the returned AccountRows are undefined.
+    # Whether a query about one account also wants its balances after each row.
     with_balances: bool = False
     # A metadata key and value that the row must have. Queries about one account do not set this filter.
     metadata: tuple[str, str] | None = None
@@ -108,11 +108,6 @@ class RowQuery(Struct, frozen=True):
     value_key: ValueKey | None = None
     # Selects the rows that post, void or reverse the row with this number.
     target: int | None = None
-    # The ids and currencies of all accounts. A query about one account sets this if its rows go straight into a reply.
-    # The history may then return any row already encoded: as a msgspec `Raw` of its TransferRecord, or of its
-    # BalanceRecord if `with_balances` is set. In a run of consecutive `Raw`s, the first contains the bytes of the whole
-    # run and the others are empty.
-    names: tuple[list[str], list[str]] | None = None
 
     @property
     def is_keyed(self) -> bool:
@@ -188,7 +183,9 @@ _FIELDS: Final = {name: place for place, name in enumerate(LedgerRow.__struct_fi
 class AccountRows(Struct, frozen=True):
     """The result of scanning part of one account's history: the rows that matched, and where to continue."""
 
-    rows: Sequence[AccountRow]
+    rows: list[LedgerRow]
+    # The account's balances right after each of the rows. This is empty unless the query has `with_balances`.
+    balances: list[Balances]
     # How many of the account's rows were scanned, including expiries and rows that did not match. The scan stops as
     # soon as it has found as many matches as the query's limit.
     looked_at: int
@@ -214,6 +211,13 @@ class SealedHistory(Protocol):
 
     def find(self, ids: Sequence[str]) -> Slices[Mapping[str, LedgerRow | FailedId]]:
         """Return the row or refusal stored under each id, omitting unknown ids. Yields after every few file reads."""
+
+    def try_untargeted(self, id_: str) -> LedgerRow | None:
+        """Return the row with this id, if it is found without a wait and no stored row targets it.
+
+        None says nothing about the id. `find` and `targeting` give the same answer in every case, but take longer. Call
+        this only if there is a segment.
+        """
 
     def targeting(self, rows: Sequence[int], *, end: int) -> Slices[Mapping[int, TargetTotals]]:
         """Return for each row the totals of the rows before `end` that post, void, expire or reverse it.

@@ -50,19 +50,13 @@ class ReadWait(DiskJob):
 
 
 class PageWait(ReadWait):
-    """A wait for pages, to which queries that are still queued can add the pages that they will need.
+    """A wait for pages of history. With `has_room`, the disk may be asked for the pages of other queries too."""
 
-    `add` takes the arguments of a queued query, asks the disk for the pages that this query needs next, and returns
-    whether the query may need still more. Call `add` only before any other query runs. It raises nothing.
-    """
+    __slots__ = ("has_room",)
 
-    __slots__ = ("add",)
-
-    # `add` puts the pages into the list of missed pages that the waiting query has just filled. The compiled reader
-    # (history/quick_replies.py) keeps only one such list at a time, which is why no other query may run in between.
-    def __init__(self, steps: Iterator[None], add: Callable[[Any], bool]) -> None:
+    def __init__(self, steps: Iterator[None], *, has_room: bool) -> None:
         super().__init__(steps)
-        self.add = add
+        self.has_room = has_room
 
 
 class LongWork(NamedTuple):

@@ -6,7 +6,6 @@ them, or none. Uncompiled, the same Python runs several times more slowly. RAFTP
 
     cells.pyx     has the containers of the ledger, with containers/, and the primitives that typed modules use
     sealing.pyx   reads pieces of files from the kernel's page cache, with indexes/
-    paging.pyx    reads rows from those files and from memory into replies, with queries/
 
 constants.toml lists the constants that they take from the Python code, and generated/ has their values. Check
 `IS_COMPILED` before using a .pyx that has no stand-in of the same name in Python.
@@ -28,7 +27,7 @@ from raftpay.errors import ConfigError
 from raftpay.native.sources import Sources
 
 if TYPE_CHECKING:
-    from raftpay.native import paging, sealing
+    from raftpay.native import sealing
     from raftpay.native.cells import IdRows, InternedTexts, Names, TextColumn
 else:
 

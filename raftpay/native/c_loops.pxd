@@ -43,6 +43,19 @@ cdef inline Word read_bits(const uint8_t[::1] data, Word bit, Word count) noexce
     return word & (1UL << count) - 1 if count < 64 else word
 
 
+cdef inline Word unsigned_at(bytes data, Index at, Index size) except? 12345:
+    cdef const char *start = data
+    cdef Word word = 0
+    if not (0 <= size <= 8 and _fits(at, size, len(data))):
+        raise IndexError("a number lies outside of its bytes")
+    if at + 8 > len(data):
+        memcpy(&word, start + at, size)
+        return word
+    # A copy of a constant size is a single instruction.
+    memcpy(&word, start + at, 8)
+    return word & (1UL << 8 * size) - 1 if size < 8 else word
+
+
 cdef inline int write_word(uint8_t[::1] data, Index at, Word word) except -1 nogil:
     assert _fits(at, 8, len(data))
     memcpy(data._data + at, &word, 8)

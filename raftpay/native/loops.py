@@ -33,6 +33,13 @@ def read_bits(data: bytes | memoryview, bit: int, count: int) -> int:
     return int.from_bytes(data[at : at + 9], "little") >> (bit & 7) & (1 << count) - 1
 
 
+def unsigned_at(data: bytes, at: int, size: int) -> int:
+    """Return the little-endian number in `size` bytes, at most eight. Raises IndexError unless all are there."""
+    if not 0 <= at <= len(data) - size:
+        raise IndexError("a number lies outside of its bytes")
+    return int.from_bytes(data[at : at + size], "little")
+
+
 def write_word(data: memoryview, at: int, word: int) -> None:
     data[at : at + 8] = word.to_bytes(8, "little")
 

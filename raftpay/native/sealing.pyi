@@ -2,6 +2,7 @@
 
 from array import array
 
+def read_if_cached(descriptor: int, size: int, offset: int) -> bytes | None: ...
 def gather(descriptor: int, offsets: array[int], size: int, may_wait: bool) -> bytes | None: ...
 
 class CacheMap:

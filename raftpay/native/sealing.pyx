@@ -55,6 +55,14 @@ cdef bint _gather_cached(
     return is_whole
 
 
+def read_if_cached(int descriptor, Py_ssize_t size, int64 offset):
+    """Read `size` bytes from the page cache. Return None if the read fails or would block."""
+    if not (0 <= size <= FILE_BYTES_MAX and 0 <= offset <= FILE_BYTES_MAX):
+        return None
+    cdef bytes data = PyBytes_FromStringAndSize(NULL, size)
+    return data if read_cached(descriptor, PyBytes_AS_STRING(data), size, offset) == size else None
+
+
 def gather(int descriptor, array offsets not None, Py_ssize_t size, bint may_wait):
     """Read `size` bytes at each offset. Return None if a read fails, or would block and `may_wait` is false."""
     assert offsets.ob_descr.itemsize == 8

@@ -43,7 +43,7 @@ def test_sealed_audit_rows_give_units_and_periods_and_show_no_metadata(version, 
         for segment in ledger.segments():
             run(archive.seal(segment.rows()))
             ledger.drop_before(segment.number + 1)
-    reply = run_slices(ledger.queries.account_reply(AccountQuery(AUDIT_ACCOUNT), with_balances=False))
+    reply = run_slices(ledger.queries.account_transfers(AccountQuery(AUDIT_ACCOUNT)))
     sent = msgspec.msgpack.decode(msgspec.msgpack.encode(reply), type=Page[TransferRecord])
     archive.close()
 

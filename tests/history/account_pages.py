@@ -13,7 +13,6 @@ from raftpay.history.index.read_cache import ReadCache
 from raftpay.ledger import Transfer
 from raftpay.ledger.flags import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, VOID
 from raftpay.storage.disk import RealDisk
-from raftpay.storage.overlay import file_in_memory
 from tests.history.histories import CODES, PAIRS, REFERENCES
 
 NAMES = ("a", "b" * 31, "c" * 64)
@@ -40,8 +39,8 @@ def transfer(dice, id_, before):
     )
 
 
-def garbled(dice, file, folder=None):
-    """With wrong numbers in its header or in a section, and right checksums. It is in memory without a `folder`."""
+def garbled(dice, file, folder, read_cache):
+    """With wrong numbers in its header or in a section, and right checksums."""
     lookup, data = open_lookup(file, ReadCache()), bytearray(PagedFile(file).pages(0, file.size() // PAGE_BYTES))
     name, section = dice.choice([*lookup.header.sections.items()])
     for _ in range(dice.choice((1, 30)) * bool(section.size)):
@@ -51,20 +50,22 @@ def garbled(dice, file, folder=None):
         for part, width, salt in zip(("rows", "directory"), (lookup.header.row_bytes, BLOCK_BYTES), salts, strict=True):
             start, size = structs.astuple(lookup.header.sections[part])
             with_checksums(np.frombuffer(data, np.uint8, size, lookup._start + start).reshape(-1, width), salt)
-    if folder is None:
-        lookup = open_lookup(file_in_memory(file.name, PagedContent(bytes(data))), ReadCache())
-    else:
-        (folder / "garbled").write_bytes(b"".join(PagedContent(bytes(data))))
-        lookup = open_lookup(RealDisk(folder).open("garbled"), ReadCache())
+    header = lookup.header
     odd = dice.choices((-(2**63), -1, 0, 1, 3, 8, 9, 320, 4092, 2**31, 2**47, 2**63 - 1, 2**64 - 1), k=3)
     match dice.randrange(7):
         case 0:
-            lookup.header.sections[name] = LookupSection(dice.choice((section.start, odd[0])), odd[1])
+            header.sections[name] = LookupSection(dice.choice((section.start, odd[0])), odd[1])
         case 1:
-            lookup._fields[dice.choice([*lookup._fields])] = LookupField(*dice.choice(((0, 8), odd[:2])), odd[2])
+            header.fields[dice.randrange(len(header.fields))] = LookupField(*dice.choice(((0, 8), odd[:2])), odd[2])
         case 2:
-            lookup.header = structs.replace(lookup.header, row_bytes=odd[0], has_uuids=odd[1] > 8)
-        case 3 if layout := lookup.header.records:
+            header = structs.replace(header, row_bytes=odd[0], has_uuids=odd[1] > 8)
+        case 3 if layout := header.records:
             wrong = {dice.choice(layout.__struct_fields__[1:]): odd[0]}
-            lookup.header = structs.replace(lookup.header, records=structs.replace(layout, **wrong))
-    return lookup
+            header = structs.replace(header, records=structs.replace(layout, **wrong))
+    (folder / "garbled").write_bytes(b"".join(PagedContent(bytes(data))))
+    garbled_file = RealDisk(folder).open("garbled")
+    try:
+        return type(lookup)(garbled_file, PagedFile(garbled_file), read_cache, header, lookup._start)
+    except Exception:
+        garbled_file.close()
+        raise

@@ -22,8 +22,9 @@ class ColdDisk:
     def __init__(self, monkeypatch):
         self.forget_pages()
         self.reads = self.round_trips = 0
-        self.on_wait = lambda: None
+        self.on_wait = self.on_read = lambda: None
         monkeypatch.setattr(native.sealing, "gather", self._gather)
+        monkeypatch.setattr(read_cache, "_read_if_cached", self._read_if_cached)
         monkeypatch.setattr(read_cache, "fetch", self._fetch)
         monkeypatch.setattr(pages, "advise_needed", lambda file, size, offset: self._is_cached(file, offset, size))
 
@@ -49,7 +50,11 @@ class ColdDisk:
             self.round_trips += 1
             self._cached |= self._asked
 
+    def _read_if_cached(self, descriptor, size, offset):
+        return self._gather(descriptor, [offset], size, may_wait=False)
+
     def _gather(self, descriptor, offsets, size, may_wait):
+        self.on_read()
         if may_wait:
             self._wait_for([(descriptor, offset, size) for offset in offsets])
         if all(self._is_cached(descriptor, offset, size) for offset in offsets):

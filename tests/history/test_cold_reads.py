@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from raftpay import native
 from raftpay.client.methods.reports import BalanceAggregator
 from raftpay.history.archive import Archive
-from raftpay.history.index import misses
+from raftpay.history.index import misses, read_cache
 from raftpay.history.index.keys import KeyHasher
 from raftpay.history.queries import SealedFiles
 from raftpay.ledger import (
@@ -54,8 +54,6 @@ def aged(tmp_path_factory):
     """Segment n is paid at the time (n + 1) * STEP_NS. The node caches nothing."""
     disk = RealDisk(tmp_path_factory.mktemp("aged"))
     with closing(Archive.open(disk, "pay", PLAIN, cache_bytes=0)) as archive:
-        # The compiled reader of accounts would ask the real kernel.
-        archive.is_compiled = False
         archive.index.hasher = KeyHasher(1)
         ledger = Ledger(SealedFiles(archive), sizes=WindowSizes(ROWS, ROWS))
         names = ["shop", *(f"c:{number}" for number in range(ACCOUNTS))]
@@ -133,6 +131,7 @@ def test_a_read_ends_although_it_needs_more_files_than_may_be_open(aged, disk, m
 
 def test_a_read_ends_although_the_kernel_never_admits_to_having_its_pages(ledger, monkeypatch):
     monkeypatch.setattr(native.sealing, "gather", lambda *_, **__: None)
+    monkeypatch.setattr(read_cache, "_read_if_cached", lambda *_: None)
 
     assert run_jobs(ledger.queries.lookup_transfers([id_of(5)]))[0].reference == "order 5"
 
@@ -140,11 +139,14 @@ def test_a_read_ends_although_the_kernel_never_admits_to_having_its_pages(ledger
 @pytest.mark.parametrize("newest_first", [False, True])
 def test_the_statement_of_a_busy_account_reads_many_pages_at_once(ledger, disk, newest_first):
     query = AccountQuery("shop", limit=250, newest_first=newest_first)
+    # The first page also asks for the directories of the next segments, which an account with few rows would need.
+    query = replace(query, cursor=run_jobs(ledger.queries.account_transfers(query)).cursor)
+    disk.reads = 0
 
-    for _ in range(5):
+    for _ in range(4):
         query = replace(query, cursor=run_jobs(ledger.queries.account_transfers(query)).cursor)
 
-    assert 0 < disk.reads <= 10
+    assert disk.reads <= 5
 
 
 def listed(ledger, disk, segments):

@@ -117,7 +117,8 @@ def test_a_page_of_transfers_filters_few_more_rows_than_it_has(orders, monkeypat
     query = TransferQuery(time_to=middle, limit=10, newest_first=newest_first)
 
     assert len(orders.query_transfers(query).items) == 10
-    assert 10 <= sum(len(places) for _, places, _ in filtered) <= 30
+    # A read that must wait for the disk is repeated.
+    assert 10 <= sum(len(places) for _, places in {(number, places) for number, places, _ in filtered}) <= 30
 
 
 def test_a_page_of_all_accounts_takes_only_its_own(monkeypatch):

@@ -9,15 +9,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftpay.history.index import run_reader
 from raftpay.history.index.key_index import KeyIndex
 from raftpay.history.index.keys import KeyHasher
-from raftpay.history.index.pages import CONTENT_BYTES
 from raftpay.history.verification import check_derived
-from raftpay.ledger.row import joined_texts
 from raftpay.ledger.sealed_history import FailedId, RowQuery
 from raftpay.ledger.slices import run_slices
 from raftpay.storage.disk import RealDisk
-from tests.history.columnar import choose_layout
 from tests.history.histories import PLAIN, REFERENCES, run
 from tests.history.side_by_side import (
     STEADY,
@@ -27,6 +25,12 @@ from tests.history.side_by_side import (
     check_ids,
     check_rows,
 )
+
+
+def shorten_fingerprints(monkeypatch, mask):
+    of, fingerprint = KeyHasher.of, run_reader.fingerprint
+    monkeypatch.setattr(KeyHasher, "of", lambda *arguments: array("Q", (one & mask for one in of(*arguments))))
+    monkeypatch.setattr(run_reader, "fingerprint", lambda *arguments: fingerprint(*arguments) & mask)
 
 
 @settings(STEADY, max_examples=40)
@@ -41,40 +45,23 @@ def test_every_query_is_answered_as_from_a_list(seed: int, segments: int, rows_m
 
 
 @pytest.mark.parametrize(("seed", "mask"), [(0, 2**64 - 1), (2, 2**64 - 1), (3, 2**63 + 63)])
-def test_so_it_is_from_real_files_which_compiled_code_reads(tmp_path, monkeypatch, seed, mask):
-    of = KeyHasher.of
-    monkeypatch.setattr(KeyHasher, "of", lambda *arguments: array("Q", (one & mask for one in of(*arguments))))
+def test_so_it_is_from_real_files(tmp_path, monkeypatch, seed, mask):
+    shorten_fingerprints(monkeypatch, mask)
     pair = SideBySide(Random(seed), RealDisk(tmp_path))
     with closing(pair.archive):
         pair.seal(5, 150)
 
         for id_ in pair.plain.by_id:
-            assert run_slices(pair.files.find([id_])) == run_slices(pair.plain.find([id_]))
+            assert (found := run_slices(pair.files.find([id_]))) == run_slices(pair.plain.find([id_]))
+            if row := pair.files.try_untargeted(id_):
+                assert found == {id_: row}
+                assert not run_slices(pair.plain.targeting([row.row], end=2**62))
         for row in range(end := len(pair.plain.movements)):
-            assert run_slices(pair.files.targeting([row], end=end)) == run_slices(pair.plain.targeting([row], end=end))
+            totals = run_slices(pair.plain.targeting([row], end=end))
+            assert run_slices(pair.files.targeting([row], end=end)) == totals
         for _ in range(10):
             check_rows(pair)
             check_accounts(pair)
-
-
-@pytest.mark.medium
-def test_a_columnar_rows_texts_are_read_with_its_numbers_however_few_rows_have_any():
-    pair, dice = SideBySide(Random(2)), Random(2)
-    pair.maker.is_new = True
-    rows = pair.maker.segment(6000)
-    references = [dice.randbytes(60).hex() * (place % 2000 < 300) for place in range(len(rows.cells.ids))]
-    rows.cells.references = joined_texts([references])
-    choose_layout(pair.archive, is_columnar=True)
-    run(pair.archive.seal(rows))
-    lookup, waits = pair.archive.lookup(0), 0
-    pieces, pages = lookup._pages.pieces, []
-    lookup._pages.pieces = lambda spans: pages.append({at // CONTENT_BYTES for n, at in spans if n}) or pieces(spans)
-
-    for place, reference in enumerate(references):
-        assert lookup.row(place)["reference"] == reference
-        waits += bool(reference) and not pages[-1] <= pages[-2]
-
-    assert waits < sum(map(bool, references)) / 10
 
 
 def test_a_search_uses_what_was_read_ahead_for_it_once_and_only_if_no_segment_has_come(monkeypatch):
@@ -110,8 +97,7 @@ def test_the_answers_are_the_same_after_a_restart() -> None:
 
 
 def test_keys_of_one_fingerprint_are_told_apart_by_what_is_sealed(monkeypatch: pytest.MonkeyPatch) -> None:
-    of = KeyHasher.of
-    monkeypatch.setattr(KeyHasher, "of", lambda *arguments: array("Q", (one & 7 for one in of(*arguments))))
+    shorten_fingerprints(monkeypatch, 7)
     pair = SideBySide(Random(9))
     pair.seal(3, 60)
     asked = [*pair.plain.by_id, *(f"nobody{number}" for number in range(60))]

@@ -98,6 +98,9 @@ class SealedInMemory:
         yield
         return {id_: self.by_id[id_] for id_ in ids if id_ in self.by_id}
 
+    def try_untargeted(self, id_: str) -> None:
+        """Every read waits here, so that tests can apply commands meanwhile."""
+
     def targeting(self, rows: Sequence[int], *, end: int) -> Slices[dict[int, TargetTotals]]:
         yield
         found, wanted = {}, set(rows)
@@ -154,7 +157,10 @@ class SealedInMemory:
             if side == account and self._is_wanted(row.ledger_row, query):
                 rows.append(row)
         rest = walk[looked_at:]
-        return AccountRows(rows, looked_at, rest[0].ledger_row.row if rest else None)
+        balances = [row.balances for row in rows if query.with_balances]
+        return AccountRows(
+            [row.ledger_row for row in rows], balances, looked_at, rest[0].ledger_row.row if rest else None
+        )
 
     def last_account_rows(self, accounts: Sequence[int], *, last: int, time: int) -> Slices[list[AccountRow | None]]:
         yield

@@ -9,7 +9,6 @@ import msgspec
 import pytest
 
 from raftpay import native
-from raftpay.history.index.pages import CONTENT_BYTES, PageDamagedError, PagedContent, PagedFile
 from raftpay.ledger import Account, Command, Condition, CreateAccounts, CreateTransfers, Ledger, Transaction, Transfer
 from raftpay.ledger.command_codec import decode_command, read_command
 from raftpay.ledger.flags import PENDING, POST, REVERSAL
@@ -17,7 +16,6 @@ from raftpay.ledger.row import NO_LINK, LedgerRow
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.types import COMMAND_VERSION, CreateTransactions
 from raftpay.native.cells import TextColumn
-from raftpay.storage.disk import RealDisk
 from tests.ledger.table_contents import contents
 
 pytestmark = pytest.mark.skipif(not native.IS_COMPILED, reason="needs the compiled ledger, and so a C compiler")
@@ -132,19 +130,12 @@ def test_a_row_from_disk_with_an_unknown_account_is_not_reversed(debit: int, cre
         ledger.apply(command)
 
 
-@pytest.mark.parametrize(
-    ("size", "offset"), [(-1, 8), (8, -1), (1, 3 * CONTENT_BYTES), (2**32, 0), (CONTENT_BYTES, 2**63 - 2), (8, 2**64)]
-)
-def test_a_piece_outside_its_file_is_damage(size: int, offset: int, tmp_path: Path) -> None:
-    (tmp_path / "file").write_bytes(b"".join(PagedContent(b"x" * 2 * CONTENT_BYTES)))
-    file = RealDisk(tmp_path).open("file")
-    pages = PagedFile(file)
-    try:
-        assert pages.pieces([(2, CONTENT_BYTES - 1)]) == [b"xx"]
-        with pytest.raises(PageDamagedError):
-            pages.pieces([(1, 0), (size, offset)])
-    finally:
-        file.close()
+@pytest.mark.parametrize(("size", "offset"), [(-1, 8), (8, -1), (1, 10), (2**62, 0), (8, 2**63 - 2)])
+def test_a_piece_outside_its_file_is_not_read(size: int, offset: int, tmp_path: Path) -> None:
+    (tmp_path / "file").write_bytes(b"x" * 10)
+
+    with (tmp_path / "file").open("rb") as file:
+        assert native.sealing.read_if_cached(file.fileno(), size, offset) is None
 
 
 @pytest.mark.parametrize(("offsets", "size"), [([-1], 1), ([0], -1), ([0, 0, 0, 0], 2**62), ([2**63 - 1] * 2, 8)])

@@ -7,8 +7,8 @@ import pytest
 
 from raftpay.history.index.account_index import AccountSegmentIndex
 from raftpay.history.index.key_index import KeyIndex
-from raftpay.history.index.read_cache import ReadCache
 from raftpay.ledger import CreateTransferResult, Transfer
+from tests.history.cold_disk import ColdDisk, needs_cached_reads
 from tests.server.rotting_files import BUSY, IDLE, RunCluster, begin, bytes_of, flip, repaired
 from tests.server.sealed_history import pay, results_of, sealed
 from tests.waiting import until
@@ -17,24 +17,23 @@ SETTINGS = IDLE + "[history]\ncache_bytes_max = 4096\n"
 AGAIN = Transfer("t0", "alice", "bob", 987_654)
 
 
+@needs_cached_reads
 async def test_a_read_that_hangs_does_not_block_the_event_loop(
     run_cluster: RunCluster, monkeypatch: pytest.MonkeyPatch
 ):
-    is_waiting, may_go_on, gather = threading.Event(), threading.Event(), ReadCache.gather
+    is_waiting, may_go_on = threading.Event(), threading.Event()
 
-    def hanging(reading, *arguments):
-        reading.before_waiting()
+    def hanging():
         assert threading.current_thread() is not threading.main_thread()
         is_waiting.set()
         assert may_go_on.wait(60)
-        return gather(reading, *arguments)
 
     async with run_cluster(SETTINGS, start=False) as cluster:
         client = await begin(cluster)
         await until(sealed(cluster, 4))
         leader = await cluster.leader()
         other = await cluster.client(leader)
-        monkeypatch.setattr(ReadCache, "gather", hanging)
+        ColdDisk(monkeypatch).on_wait = hanging
 
         retry = asyncio.ensure_future(results_of(client, AGAIN))
         try:

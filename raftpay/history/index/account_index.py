@@ -20,8 +20,9 @@ from raftpay.history.index.catalog import SealedSegments
 from raftpay.history.index.keys import IndexEntries
 from raftpay.history.index.pages import PageDamagedError
 from raftpay.history.index.read_cache import ReadCache
+from raftpay.history.index.run_reader import IndexRun
 from raftpay.history.index.run_set import Content, RunSet, RunTask
-from raftpay.history.index.runs import IndexRun, RunHeader, check_space, publish_run
+from raftpay.history.index.runs import RunHeader, check_space, publish_run
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk
 

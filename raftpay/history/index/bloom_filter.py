@@ -68,6 +68,11 @@ def _block_of(fingerprint: int, id_blocks: int, other_blocks: int) -> int:
     return id_blocks + (fraction * other_blocks >> 32) if fingerprint >> 63 else fraction * id_blocks >> 32
 
 
+def _offset_of(number: int, first_page: int) -> int:
+    """Return where a block is in the file."""
+    return (first_page + number // _BLOCKS_PER_PAGE) * PAGE_BYTES + number % _BLOCKS_PER_PAGE * _BLOCK_BYTES
+
+
 def _bit_of(state: int) -> int:
     """Scale the state's upper 32 bits to one of a block's bits. A key's states are its fingerprint * ODD**n."""
     return (state >> 32) * _WORDS >> 27
@@ -113,6 +118,10 @@ def _checksum(words: Cells, start: int, count: int, seed: int) -> int:
     return (loops.weighted_sum(words, start, count, _FACTORS) + seed * _ODD & MASK) >> 32
 
 
+def _is_intact(blocks: Cells, start: int, seed: int) -> bool:
+    return blocks[start + _WORDS] == max(1, _checksum(blocks, start, _WORDS, seed))
+
+
 def put_checksums(records: Cells, record_words: int, salt: int) -> None:
     """Set the last word of each block or lookup record to the checksum of the others, and of its number plus `salt`."""
     assert record_words <= len(_FACTORS)
@@ -151,9 +160,7 @@ def sift(
         number = _block_of(hashes[place], id_blocks, other_blocks)
         if number >= cached_blocks or not cache[number * _BLOCK_WORDS + _WORDS]:
             unread.append(place)
-            offsets.append(
-                (first_page + number // _BLOCKS_PER_PAGE) * PAGE_BYTES + number % _BLOCKS_PER_PAGE * _BLOCK_BYTES
-            )
+            offsets.append(_offset_of(number, first_page))
         elif _has(cache, number * _BLOCK_WORDS, hashes[place]):
             passed.append(place)
     if unread:
@@ -161,7 +168,7 @@ def sift(
         for index, place in enumerate(unread):
             number = _block_of(hashes[place], id_blocks, other_blocks)
             start = index * _BLOCK_WORDS
-            if blocks[start + _WORDS] != max(1, _checksum(blocks, start, _WORDS, salt + number)):
+            if not _is_intact(blocks, start, salt + number):
                 return None
             if number < cached_blocks:
                 for word in range(_BLOCK_WORDS):
@@ -169,3 +176,31 @@ def sift(
             if _has(blocks, start, hashes[place]):
                 passed.append(place)
     return array("q", passed)
+
+
+class KeyTest:
+    """Tests one key at a time against a filter, for which the set-up of `sift` would take far longer than the test."""
+
+    def __init__(self, shape: FilterShape) -> None:
+        self._id_blocks, self._other_blocks, self._first_page, self._salt = shape
+        # The same block as bytes and as words.
+        self._block = bytearray(_BLOCK_BYTES)
+        self._words = memoryview(self._block).cast("I")
+
+    def passes(self, fingerprint: int, memory: mmap | None, read: Callable[[int, int], bytes]) -> bool | None:
+        """Return whether the key passes, or None if its block is corrupt. `read` takes a size and an offset."""
+        number = _block_of(fingerprint, self._id_blocks, self._other_blocks)
+        start = number * _BLOCK_BYTES
+        cache = memory if memory is not None and start < len(memory) else None
+        if cache is not None:
+            self._block[:] = cache[start : start + _BLOCK_BYTES]
+        if cache is None or not self._words[_WORDS]:
+            data = read(_BLOCK_BYTES, _offset_of(number, self._first_page))
+            if len(data) != _BLOCK_BYTES:
+                return None
+            self._block[:] = data
+            if not _is_intact(self._words, 0, self._salt + number):
+                return None
+            if cache is not None:
+                cache[start : start + _BLOCK_BYTES] = data
+        return _has(self._words, 0, fingerprint)

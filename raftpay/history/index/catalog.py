@@ -110,9 +110,11 @@ class SealedSegments:
         # - `account_ends`: the number of accounts in the ledger at its end.
         # - `time_mins`, `time_ends`: the earliest timestamp in it, and the latest in it or any earlier segment.
         self.firsts, self.ends, self.bases, self.account_ends, self.time_mins, self.time_ends = self._columns
+        # The last result of `ordinals`, with the number of segments at that time.
+        self._ordinals = 0, range(0)
 
     def __len__(self) -> int:
-        return len(self.headers)
+        return len(self.headers.encoded)
 
     def append(self, header: LookupHeader) -> None:
         self._append_to_columns(header)
@@ -153,11 +155,11 @@ class SealedSegments:
     @property
     def end(self) -> int:
         """The exclusive end of the rows on disk: the last row's number plus 1."""
-        return self.ends[len(self) - 1] if self else 0
+        return self.ends[count - 1] if (count := len(self.headers.encoded)) else 0
 
     def segment_of_row(self, row: int) -> int:
         """Return the number of the segment that contains a row, or 0 for a row before the first segment."""
-        return max(0, bisect_right(self.firsts, row, hi=len(self)) - 1)
+        return max(0, bisect_right(self.firsts, row, 0, len(self.headers.encoded)) - 1)
 
     def segments_of_rows(self, first: int, end: int) -> range:
         """Return the numbers of the segments that contain the rows [first, end)."""
@@ -169,22 +171,25 @@ class SealedSegments:
 
     def ordinal_of(self, row: int) -> int:
         """Convert a row's number to its ordinal, by adding the refused ids of all earlier segments."""
-        number = self.segment_of_row(row)
+        number = bisect_right(self.firsts, row, 1, len(self.headers.encoded)) - 1
         return self.bases[number] + row - self.firsts[number]
 
     def place_of(self, ordinal: int) -> tuple[int, int]:
         """Convert an ordinal (a position among all rows and refused ids) to (segment number, position in it)."""
-        number = bisect_right(self.bases, ordinal, hi=len(self)) - 1
+        number = bisect_right(self.bases, ordinal, 0, len(self.headers.encoded)) - 1
         return number, ordinal - self.bases[number]
 
     @property
     def ordinals(self) -> range:
         """The range of positions (ordinals) in use. They count each segment's rows, then its refused ids."""
-        if not self:
-            return range(0)
-        newest = self.headers[-1].manifest
-        # Each `last` is an exclusive end, so their sum is the first ordinal that is not in use.
-        return range(self.bases[0], newest.rows.last + newest.failed.last)
+        count, ordinals = self._ordinals
+        if count != len(self.headers.encoded):
+            count = len(self.headers.encoded)
+            newest = self.headers[count - 1].manifest
+            # Each `last` is an exclusive end, so their sum is the first ordinal that is not in use.
+            ordinals = range(self.bases[0], newest.rows.last + newest.failed.last)
+            self._ordinals = count, ordinals
+        return ordinals
 
 
 def _encoded(manifest: Manifest, files: list[StateFile]) -> bytes:

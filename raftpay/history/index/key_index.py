@@ -6,9 +6,10 @@ number at about a dozen. Only the runs' headers and a cache are in memory.
 A search for an id skips a run if the id is outside the run's range of ids, or fails its Bloom filter. The cache prefers
 the newest runs' filters: they are the smallest, and every cached filter saves one disk read per search.
 
-The index stores only hashes of keys, so a search returns possible matches, which the caller (queries.py) checks against
-the rows. A match is an *ordinal*: a position in the whole history, which counts rows and refused ids. In this file,
-`places` are indexes into the list of the wanted keys, and to *sift* keys is to test them against a Bloom filter.
+The index stores only hashes of keys, so a search returns possible matches, which the caller (row_reader.py) checks
+against the rows. A match is an *ordinal*: a position in the whole history, which counts rows and refused ids.
+run_reader.py searches for them. In this file, `places` are indexes into the list of the wanted keys, and to *sift* keys
+is to test them against a Bloom filter.
 
 A run's header (`head`) says that it covers the segments `first` to `last`, and the ordinals [`base`, `end`).
 
@@ -17,11 +18,11 @@ directly. One thread adds and merges runs, while any other thread may read.
 """
 
 import mmap
+import sys
 from array import array
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import chain, islice
 from typing import Final, TypeVar
 
 import numpy as np
@@ -31,14 +32,13 @@ from raftpay.history.chain import Manifest
 from raftpay.history.columns import SegmentColumns
 from raftpay.history.index.key_loops import Bounds
 from raftpay.history.index.keys import KeyHasher, KeyKind, PackedKeys, places_within, widest
-from raftpay.history.index.pages import PageDamagedError
 from raftpay.history.index.read_cache import ReadCache
+from raftpay.history.index.run_reader import DamagedIndexError, IndexRun, KeySearch, ask_index
 from raftpay.history.index.run_set import STEPS_PER_CALL, Content, RunSet
 from raftpay.history.index.runs import (
     IDS,
     PAGE_ENTRIES,
     STEP_PAGES,
-    IndexRun,
     RunHeader,
     publish_run,
     run_name,
@@ -51,10 +51,8 @@ from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk
 from raftpay.storage.overlay import file_in_memory
 
-# A query yields to the event loop every few milliseconds: after testing this many keys against the Bloom filters, or
-# looking up this many in the B-trees.
+# A query yields to the event loop every few milliseconds: after testing this many keys against the Bloom filters.
 _SIFTED_PER_SLICE: Final = 4096
-_FOUND_PER_SLICE: Final = 128
 # Ids are sorted by hash before they are sifted, if there are at least this many.
 _SORTED_MIN: Final = 512
 # This many ids are tested against a run's range of ids, to see whether testing all of them is worthwhile.
@@ -109,102 +107,46 @@ class KeyIndex(RunSet):
         for first in range(0, len(places), _SIFTED_PER_SLICE):
             if first:
                 yield
-            passed.update((yield from self._ask(partial(sift, places[first : first + _SIFTED_PER_SLICE]), segments)))
+            passed.update(
+                (yield from ask_index(self, partial(sift, places[first : first + _SIFTED_PER_SLICE]), segments))
+            )
         return [ids[place] for place in sorted(passed)]
 
-    def find(
-        self, kind: KeyKind, keys: PackedKeys, among: range, count: int | None = None
-    ) -> Slices[list[tuple[int, int]]]:
-        """Look up several keys. Return (index in `keys`, ordinal) for each row that may have one of them.
+    def try_few(self, kind: KeyKind, key: bytes, count_max: int) -> list[int] | None:
+        """Look up a key that is expected to have few matches, and return the positions (ordinals) of possible matches.
 
-        An ordinal is a row's position in the whole history, counting refused ids too. Only ordinals in `among` are
-        returned, and at most `count` for each key from each index file.
+        Return None if there are more than `count_max`, or if a file is damaged. Call this within `ReadCache.do`.
+        It starts no repair.
         """
-        hashes = self.hasher.of(kind, keys)
-
-        def find(places: "array[int]", run: IndexRun) -> list[tuple[int, int]]:
-            if run.head.end <= among.start or run.head.base >= among.stop:
-                return []
-            passed = run.sift(hashes, places_within(keys, places, run.head.bounds) if kind == KeyKind.ID else places)
-            matches = self._read_cache.each(lambda place: [*islice(run.ordinals(hashes[place], among), count)], passed)
-            return [(place, ordinal) for place, ordinals in zip(passed, matches, strict=True) for ordinal in ordinals]
-
-        found: list[tuple[int, int]] = []
-        for first in range(0, len(hashes), _FOUND_PER_SLICE):
-            if first:
-                yield
-            places = array("q", range(first, min(len(hashes), first + _FOUND_PER_SLICE)))
-            found += yield from self._ask(partial(find, places), self.segments)
-        return found
-
-    def walk(self, kind: KeyKind, key: str | PackedKeys, among: range, count: int) -> Slices[list[int]]:
-        """Return the positions (ordinals) of the first `count` rows that may have the key, in the order of `among`."""
-        hashes = self.hasher.of(kind, PackedKeys.of((key,)) if isinstance(key, str) else key)
-        (low, high) = sorted((among[0], among[-1]))
-        first_place = array("q", (0,))
-
-        def walk(run: IndexRun) -> list[int]:
-            if run.head.end <= low or run.head.base > high or not run.sift(hashes, first_place):
-                return []
-            return list(islice(run.ordinals(hashes[0], among), count))
-
-        return sorted((yield from self._ask(walk, self.segments)), reverse=among.step < 0)[:count]
-
-    def try_few(self, kind: KeyKind, keys: PackedKeys, first: int, count_max: int) -> list[int] | None:
-        """Look up keys that are expected to have few matches, and return the positions (ordinals) of possible matches.
-
-        Positions below `first` may be left out. Return None if there are more than `count_max`, or if a Bloom filter is
-        corrupt. Call this within `ReadCache.do`. Unlike `find`, it raises PageDamagedError and starts no repair.
-        """
-        hashes = self.hasher.of(kind, keys)
-        found = list[int]()
-        runs = [run for run in self.runs if run.head.end > first]
-
-        def search(run: IndexRun) -> None:
-            if len(found) <= count_max:
-                # Skip the Bloom filter of the oldest index file, which probably has the key, to save a read. The
-                # exception is a search for settlements and refunds (TARGET), which mostly finds nothing.
-                found.extend(run.few(hashes, count_max, is_sifted=kind == KeyKind.TARGET or run.head.first > 0))
-
-        self._read_cache.each(search, runs)
-        # A corrupt filter lets every key pass, so `found` is still right. But None makes the caller use `find` or
-        # `walk`, which report the damage.
-        if len(found) > count_max or any(run.has_bad_filter for run in runs):
+        search = KeySearch(self, kind, [key], range(sys.maxsize), count_max + 1)
+        # The oldest file has most of the keys. But a search for settlements and refunds mostly finds nothing.
+        if kind != KeyKind.TARGET and self.runs and not self.runs[0].head.first:
+            search.likely = self.runs[0]
+        try:
+            hits = search.hits()
+        except DamagedIndexError:
             return None
-        return found
+        return None if len(hits) > count_max else [ordinal for _, ordinal in hits]
 
-    def _ask(self, ask: Callable[[IndexRun], Iterable[Found]], segments: int) -> Slices[list[Found]]:
-        """Call `ask` on each index file that begins within the first `segments` segments, and collect the results.
-
-        A damaged file is replaced by a temporary index of its segments, which is built in memory.
-        """
-
-        # This returns the results, the runs that could not be read, and the runs that were not known to be damaged.
-        def ask_all() -> tuple[list[Found], list[IndexRun], list[IndexRun]]:
-            unreadable: list[IndexRun] = []
-
-            def ask_one(run: IndexRun) -> "Iterable[Found]":
-                try:
-                    return ask(run) if run.head.first < segments else ()
-                except PageDamagedError:
-                    unreadable.append(run)
-                    return ()
-
-            found = [*chain.from_iterable(self._read_cache.each(ask_one, self.runs))]
-            damaged = [run for run in self.runs if run.has_bad_filter or run in unreadable]
-            newly_damaged = [run for run in damaged if run.name not in self.damaged]
-            for run in newly_damaged:
-                self.damaged.add(run.name)
-                self._found_in_use.add(run.name)
-            return found, unreadable, newly_damaged
-
-        found, unreadable, newly_damaged = yield from self._read_cache.do(ask_all)
-        if newly_damaged or unreadable:
+    def make_up_for(
+        self, ask: Callable[[IndexRun], Iterable[Found]], unreadable: list[IndexRun], damaged: list[IndexRun]
+    ) -> Slices[list[Found]]:
+        """Have the `damaged` runs rebuilt, and call `ask` on a temporary index of each segment of the `unreadable`."""
+        is_news = yield from self.read_cache.do(partial(self._mark_damaged, damaged))
+        if is_news or unreadable:
             self.report_damaged(sum(len(run.segments) for run in unreadable))
+        found: list[Found] = []
         for run in unreadable:
             for number in run.segments:
                 found += yield from as_disk_job(partial(self._ask_segment, ask, number))
         return found
+
+    def _mark_damaged(self, runs: list[IndexRun]) -> bool:
+        """Return whether any of the runs is still in use, and was not known to be damaged."""
+        names = {run.name for run in runs if run in self.runs} - self.damaged
+        self.damaged |= names
+        self._found_in_use |= names
+        return bool(names)
 
     def _ask_segment(self, ask: Callable[[IndexRun], Iterable[Found]], number: int) -> Iterable[Found]:
         """Index one segment temporarily in memory, and call `ask` on that index."""
@@ -282,7 +224,7 @@ class KeyIndex(RunSet):
     def _switch_to(self, runs: Sequence[IndexRun]) -> None:
         """Switch readers to `runs`, and share out the cache for Bloom filters among them, the newest first."""
         self._bounds = widest(run.head.bounds for run in runs)
-        free_bytes = self._read_cache.filter_bytes_max
+        free_bytes = self.read_cache.filter_bytes_max
         for run in reversed(runs):
             if run.filter_bytes > free_bytes:
                 run.memory = None

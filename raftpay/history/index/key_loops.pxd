@@ -8,9 +8,15 @@ cdef Word MASK
 cdef Index _UUID_LENGTH, _UUID_VERSION_PLACE
 cdef uint8_t _SEVEN, _QUOTE, _BACKSLASH
 
-@cython.locals(hashes=Word[::1], start=Index, end=Index, at=Index, rest=Index, state=Word)
+@cython.locals(hashes=Word[::1], start=Index, end=Index)
 @cython.locals(seed=Word, factor=Word, mark=Word)
 cpdef fingerprints(const uint8_t[::1] data, const Index[::1] starts, const Index[::1] ends, tuple key)
+
+@cython.locals(seed=Word, factor=Word, mark=Word)
+cpdef fingerprint(const uint8_t[::1] data, tuple key)
+
+@cython.locals(at=Index, rest=Index)
+cdef inline Word _hash(const uint8_t[::1] data, Index start, Index end, Word state, Word factor) noexcept
 
 @cython.locals(product=Wide)
 cdef inline Word _folded(Wide number, Word factor) noexcept

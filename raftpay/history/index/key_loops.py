@@ -38,13 +38,22 @@ def fingerprints(data: bytes, starts: "Cells | None", ends: Cells, key: tuple[in
     for place in range(len(ends)):
         start = end if starts is None else starts[place]
         end = ends[place]
-        state = seed
-        for at in range(start, end - 7, 8):
-            state = _folded(state ^ loops.read_bits(data, 8 * at, 64), factor)
-        if rest := end - start & 7:
-            state = _folded(state ^ loops.read_bits(data, 8 * (end - rest), 8 * rest), factor)
-        hashes[place] = _folded(state ^ end - start, factor) >> 1 | mark
+        hashes[place] = _hash(data, start, end, seed, factor) | mark
     return result
+
+
+def fingerprint(data: bytes, key: tuple[int, int, int]) -> int:
+    """Hash one text, like `fingerprints`."""
+    seed, factor, mark = key
+    return _hash(data, 0, len(data), seed, factor) | mark
+
+
+def _hash(data: bytes, start: int, end: int, state: int, factor: int) -> int:
+    for at in range(start, end - 7, 8):
+        state = _folded(state ^ loops.read_bits(data, 8 * at, 64), factor)
+    if rest := end - start & 7:
+        state = _folded(state ^ loops.read_bits(data, 8 * (end - rest), 8 * rest), factor)
+    return _folded(state ^ end - start, factor) >> 1
 
 
 def _folded(number: int, factor: int) -> int:

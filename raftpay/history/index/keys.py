@@ -183,13 +183,13 @@ def _value_keys(accounts: "Ints | int", first_days: Ints, days: int) -> PackedKe
     return PackedKeys.of_rows(first_days | (accounts << 28 | days << 16))
 
 
-def key_of(query: RowQuery) -> tuple[KeyKind, PackedKeys]:
+def key_of(query: RowQuery) -> tuple[KeyKind, bytes]:
     """Return the kind of key and the key to look up in the index for this query."""
     if (key := query.value_key) is not None:
-        return KeyKind.VALUE, _value_keys(key.account, np.array([key.first_day], np.int64), key.days)
+        return KeyKind.VALUE, _value_keys(key.account, np.array([key.first_day], np.int64), key.days).data
     if query.target is not None:
-        return KeyKind.TARGET, PackedKeys.of_rows((query.target,))
-    return KeyKind.REFERENCE if query.reference else KeyKind.PAIR, PackedKeys.of((query.reference or query.pair_text,))
+        return KeyKind.TARGET, query.target.to_bytes(8, "little")
+    return KeyKind.REFERENCE if query.reference else KeyKind.PAIR, (query.reference or query.pair_text).encode()
 
 
 def _as_numpy(hashes: "array[int]") -> Fingerprints:

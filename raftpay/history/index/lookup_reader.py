@@ -1,70 +1,49 @@
 """Reads a segment's rows from its lookup file (lookup_format.py), by position or by account.
 
 A lookup file is a copy of the segment's rows that is laid out for fast reads. `open_lookup` returns the subclass of
-`LookupFile` for the file's layout. Every page that is read is verified by its checksum.
+`LookupFile` for the file's layout. All that is read is verified by a checksum: its own, or that of its page.
 
 - A *place* is a row's position in the segment, counted from 0.
+- A row's *record* is the fixed number of bytes in which the file stores it. Its *cells* are the fields of a LedgerRow.
 - A *section* is a named part of the file, such as "rows". The header says where each one is.
-- A number is stored minus its column's minimum (`least`), in a field of the fixed-width row.
 - The file lists the places of each account's rows, sorted by account. An *entry* is a position in that list.
 """
 
-import struct
-from abc import ABC, abstractmethod
-from array import array
-from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
-from functools import cached_property
-from operator import add
+from collections.abc import Sequence
+from functools import partial
 from typing import Any, Final
 
 import numpy as np
-from msgspec.structs import astuple
 from numpy.typing import NDArray
 
-from raftpay import native
+from raftpay.errors import CorruptionError
 from raftpay.history.columns import BALANCES, CALLERS_VERSION, TRANSFERS, Ints, Numbers, tables_of
+from raftpay.history.index.bloom_filter import ODD
 from raftpay.history.index.lookup_format import HEAD_STRIDE, UUID_BYTES, LookupField, LookupHeader, read_header
 from raftpay.history.index.lookup_records import BLOCK_BYTES, LONG_TEXTS, block_entries, salts_of
-from raftpay.history.index.pages import PagedFile
+from raftpay.history.index.pages import CONTENT_BYTES, PAGE_BYTES, PageDamagedError, PagedFile
 from raftpay.history.index.read_cache import ReadCache
 from raftpay.ledger.flags import EXPIRY, NOTE
 from raftpay.ledger.results import NO_REFUSAL, Refusal
-from raftpay.ledger.row import COLUMNS, NO_LINK, TEXT
+from raftpay.ledger.row import COLUMNS, NO_LINK, TEXT, Column, LedgerRow
+from raftpay.ledger.sealed_history import Balances
+from raftpay.native import loops
 from raftpay.storage.disk import DiskFile
 
-# Rows that are at most this many rows apart are fetched with one read, together with the rows between them.
-_GAP_ROWS: Final = 256
-# Wide rows must also be at most this many bytes apart, and so must strings on average.
-_GAP_BYTES: Final = 16 * 1024
-# Up to this many rows, plain Python is faster than calling numpy.
-_FEW: Final = 16
-# Up to this many rows, decoding all columns of each is faster than decoding some columns of all.
-_FEW_WHOLE: Final = 3
-_TEXT_COLUMNS: Final = [column for column in COLUMNS if column.name in TRANSFERS.texts]
-# These sections of the file are stored in row order, so a row's position in them can be estimated.
-_BY_ROW: Final = {
-    "rows",
-    *(column.plural for column in _TEXT_COLUMNS),
-    *(f"{column.name}_ends" for column in _TEXT_COLUMNS),
-}
-# A section with at least this many bytes per row is assumed to be evenly filled, so a row's offset can be estimated.
-_DENSE_BYTES: Final = 4
-_NO_UUID: Final = "0" * 2 * UUID_BYTES
-# A template for formatting many UUIDs at once, and the positions of its digits. The space separates the results.
-_UUID_LINE: Final = np.frombuffer(b"00000000-0000-0000-0000-000000000000 ", np.uint8)
-_UUID_DIGITS: Final = np.flatnonzero(ord("0") == _UUID_LINE)
-_NO_TEXTS: Final[dict[str, Any]] = dict.fromkeys(TRANSFERS.texts, "")
+_MASK: Final = 2**64 - 1
+_CHECKSUM_BYTES: Final = PAGE_BYTES - CONTENT_BYTES
+_CELLS: Final = {name: index for index, name in enumerate(LedgerRow.__struct_fields__)}
+_ID: Final = _CELLS["id"]
+_CALLER: Final = _CELLS["caller"]
+# The text columns that are stored row by row. A row refers to its caller by a number instead.
+_TEXT_COLUMNS: Final = [column for column in COLUMNS if column.name in TRANSFERS.texts and column.name != "caller"]
+_NO_UUID: Final = b"00000000-0000-0000-0000-000000000000"
+# Where the two digits of each byte are in a UUID's text.
+_UUID_OFFSETS: Final = bytes([offset for offset, character in enumerate(_NO_UUID) if character == ord("0")][::2])
+_DIGITS: Final = b"0123456789abcdef"
 # A field of width 0, which reads as 0 in every row.
 _NO_FIELD: Final = LookupField(0, 0, 0)
 _NO_FIELDS: Final = dict.fromkeys((*TRANSFERS.numbers, *TRANSFERS.texts, LONG_TEXTS), _NO_FIELD)
-_COLUMNS: Final = {column.name: column for column in COLUMNS}
-# For each text column stored row by row: its name, the section of its strings, and the section of their end offsets.
-_TEXTS: Final = [
-    (column.name, column.plural, f"{column.name}_ends") for column in _TEXT_COLUMNS if column.name != "caller"
-]
-_TWO_ENDS: Final = struct.Struct("<II")
-_REFUSAL: Final = struct.Struct("<HH")
 
 
 def open_lookup(file: DiskFile, read_cache: ReadCache) -> "LookupFile":
@@ -73,535 +52,420 @@ def open_lookup(file: DiskFile, read_cache: ReadCache) -> "LookupFile":
     pages = PagedFile(file, read_cache)
     # The header was read past the cache. That read found the first page's checksum, which seeds those of all others.
     pages.first_crc = header_pages.first_crc
-    return (ColumnarLookup if header.records is None else RowMajorLookup)(pages, header, start)
+    return (ColumnarLookup if header.records is None else RowMajorLookup)(file, pages, read_cache, header, start)
 
 
-class LookupFile(ABC):
+class Field:
+    """A number in each record, which is stored minus its column's minimum. `cell` is its column's index, or -1."""
+
+    def __init__(self, stored: LookupField, cell: int) -> None:
+        self.offset = stored.offset
+        self.width = stored.width
+        self.least = stored.least
+        self.cell = cell
+
+    def of(self, record: bytes) -> int:
+        return loops.unsigned_at(record, self.offset, self.width) + self.least
+
+
+class LookupFile:
     """Reads the lookup file of one segment. Every method raises CorruptionError if the file is damaged.
 
     `start` is the offset of the file's first section.
     """
 
-    def __init__(self, pages: PagedFile, header: LookupHeader, start: int) -> None:
+    def __init__(
+        self, file: DiskFile, pages: PagedFile, read_cache: ReadCache, header: LookupHeader, start: int
+    ) -> None:
+        self._file = file
         self._pages = pages
+        self._read_cache = read_cache
         self.header = header
         self._start = start
+        # The segment has `count` rows, from the number `first` on.
+        self.first = header.manifest.rows.first
+        self.count = header.manifest.rows.count
+        self._row_bytes = header.row_bytes
+        self.check(0 <= self._row_bytes <= CONTENT_BYTES)
+        self._has_uuids = header.has_uuids
         # The first account of each part of the index from accounts to rows, once they have been read.
-        self._heads: Sequence[int] | None = None
+        self._heads: bytes | None = None
         # The client names read so far for the column `caller`, by the number under which the rows refer to them.
         self._caller_names: dict[int, str] = {}
-        # A segment's first table has the transfers. The header has a field for each of its number columns.
-        stored = dict(zip(tables_of(header.manifest.version)[0].numbers, header.fields, strict=True))
-        # A column that was introduced after the segment was written reads as 0 in every row.
-        self._fields = _NO_FIELDS | stored | (header.records.fields if header.records else {})
-        # For each field, (shift, mask, minimum) with which to extract it from a row that is read as one integer.
-        self._bits = {
-            name: (8 * field.offset, (1 << 8 * field.width) - 1, field.least) for name, field in self._fields.items()
-        }
+        # A segment's first table has the transfers. The header has a field for each of its number columns. A column
+        # that was introduced after the segment was written reads as 0 in every row.
+        numbers = dict(zip(tables_of(header.manifest.version)[0].numbers, header.fields, strict=True))
+        stored = _NO_FIELDS | numbers | (header.records.fields if header.records else {})
+        self._fields = {name: Field(field, _CELLS.get(name, -1)) for name, field in stored.items()}
+        self._balances = [self._fields[name] for name in BALANCES]
+        # Most columns are the same in all rows. `_constants` has their cells, and `_varying` the other numbers.
+        self._constants: list[Any] = [0]
+        self._varying: list[Field] = []
+        for column in COLUMNS:
+            self._constants.append("" if column.type == TEXT else stored[column.name].least)
+            if column.type != TEXT and stored[column.name].width:
+                self._varying.append(self._fields[column.name])
 
     def __len__(self) -> int:
-        return self.header.manifest.rows.count
+        return self.count
 
-    @cached_property
-    def compiled(self) -> "native.paging.File":
-        """This file as an object for the compiled code in native/paging.pyx, which reads its rows into replies."""
-        sections = {name: (self._start + item.start, item.size) for name, item in self.header.sections.items()}
-        # Each column is (its field, whether it is a text, the section of its strings, the section of their ends).
-        columns = [
-            (astuple(self._fields.get(item.name, _NO_FIELD)), item.type == TEXT, item.plural, f"{item.name}_ends")
-            for item in COLUMNS
-        ]
-        columns += [(astuple(self._fields[name]), False, "", "") for name in BALANCES]
-        salts = salts_of(self.header.manifest.digest)
-        return native.paging.File(self._pages, self.header, columns, astuple(self._fields[LONG_TEXTS]), sections, salts)
+    def close(self) -> None:
+        self._pages.close()
 
-    @abstractmethod
-    def row(self, place: int) -> dict[str, Any]:
-        """Return one row as a dict by column name."""
-
-    def hint_reads(self, places: Sequence[int]) -> None:
-        """Ask the disk to prefetch the pages that hold all columns of the rows at `places`."""
-        rows = len(self)
-        sections = self.header.sections
-        # Prefetch only the sections in which `_estimate_offset` can guess a row's offset. They either are evenly
-        # filled, or have *marks* in the header, which say what rows are at some points of the section.
-        names = []
-        for name, section in sections.items():
-            is_evenly_filled = section.size > 0 and section.size >= _DENSE_BYTES * rows
-            if name in self.header.marks or (name in _BY_ROW and is_evenly_filled):
-                names.append(name)
-        self._pages.hint_reads(self._estimate_offset(name, place) for name in names for place in places)
+    def check(self, is_sound: bool) -> None:
+        """Report the file as damaged if its numbers contradict each other, although their checksums are right."""
+        if not is_sound:
+            raise self._pages.damage()
 
     def read_ahead(self, place: int, step: int) -> None:
         """Ask the disk for some hundred rows from `place` on, in the direction `step`.
 
         This only advises the kernel. So, unlike a read, it may be called without holding `ReadCache.lock`.
         """
-        self._pages.read_ahead(self._start + self.header.sections["rows"].start + place * self.header.row_bytes, step)
+        self._pages.read_ahead(self._start + self.header.sections["rows"].start + place * self._row_bytes, step)
 
-    def _estimate_offset(self, name: str, place: int) -> int:
-        """Estimate the file offset of the row's value in the section `name`, assuming that values are evenly spread."""
-        section = self.header.sections[name]
-        # The marks cut the section into equal parts, and give the first row of each. Without marks there is one part.
-        # The offset is interpolated within the row's part.
-        marks = memoryview(self.header.marks.get(name, bytes(4))).cast("I")
-        part = max(0, bisect_right(marks, place) - 1)
-        first = marks[part]
-        end = marks[part + 1] if part + 1 < len(marks) else len(self)
-        share = (part + max(0, place - first) / max(1, end - first)) / len(marks)
-        return self._start + section.start + int(section.size * share)
+    # ---- Rows
 
-    # ---- Number columns
+    def record(self, place: int) -> bytes:
+        return self._read("rows", place * self._row_bytes, self._row_bytes)
 
-    def columns(self, places: Sequence[int], names: Sequence[str]) -> dict[str, Ints]:
-        """Return the named number columns for the rows at `places`, which may ascend or descend."""
-        return self._columns_in(self._rows(places), names)
+    def records(self, places: Sequence[int]) -> list[bytes]:
+        """Return the records at `places`. A range of consecutive ones, in either direction, takes a single read."""
+        if not (isinstance(places, range) and places):
+            return self._read_cache.each(self.record, places)
+        data = self._span(places)
+        width = self._row_bytes
+        return [data[start : start + width] for start in range(0, len(data), width)][:: places.step]
 
-    def _columns_in(self, rows: NDArray[np.uint8], names: Sequence[str]) -> dict[str, Ints]:
-        """Decode the named number columns from a matrix with the bytes of one row in each line."""
+    def cells(self, place: int, record: bytes) -> list[Any]:
+        """Return the fields of the row with this record. Its `target_id` is "", because the file does not store it."""
+        cells = list(self._constants)
+        cells[0] = self.first + place
+        for field in self._varying:
+            cells[field.cell] = field.of(record)
+        self._set_texts(cells, place, record)
+        return cells
+
+    def _set_texts(self, cells: list[Any], place: int, record: bytes) -> None:
+        raise NotImplementedError
+
+    def id(self, place: int) -> str:
+        """Return the id of the row at `place`, or "" if it has none, like the expiry of a hold."""
+        id_: str = self.cells(place, self.record(place))[_ID]
+        return id_
+
+    def number(self, name: str, record: bytes) -> int:
+        """Return a row's value in the number column `name`."""
+        field = self._fields[name]
+        return field.of(record)
+
+    def balances(self, record: bytes, is_debit: bool) -> Balances:
+        """Return the four balances that the row's debit account, or else its credit account, had right after it."""
+        first = 0 if is_debit else 4
+        return (
+            self._balance(first, record),
+            self._balance(first + 1, record),
+            self._balance(first + 2, record),
+            self._balance(first + 3, record),
+        )
+
+    def _balance(self, index: int, record: bytes) -> int:
+        field = self._balances[index]
+        return field.of(record)
+
+    def _caller(self, number: int) -> str:
+        name = self._caller_names.get(number)
+        if name is None:
+            name = self._caller_names[number] = self._text("callers", "caller_ends", number)
+        return name
+
+    # ---- Columns of many rows
+
+    def columns(self, places: range, names: Sequence[str]) -> dict[str, Ints]:
+        """Return the named number columns of consecutive rows, which may ascend or descend."""
+        rows = np.frombuffer(self._span(places), np.uint8).reshape(len(places), self._row_bytes)[:: places.step]
         columns: dict[str, Ints] = {}
         for name in names:
             field = self._fields[name]
-            if not field.width:
-                columns[name] = np.full(len(rows), field.least, np.int64)
-                continue
             padded = np.zeros((len(rows), 8), np.uint8)
             padded[:, : field.width] = rows[:, field.offset : field.offset + field.width]
             columns[name] = padded.view("<i8").reshape(-1) + np.int64(field.least)
         return columns
 
-    def tuples(self, places: Sequence[int], names: Sequence[str]) -> list[tuple[int, ...]]:
-        """Return the named number columns for the rows at `places`, as one tuple per row."""
-        if len(places) > _FEW:
-            columns = self.columns(places, names)
-            return list(zip(*(columns[name].tolist() for name in names), strict=True))
-        bits = [self._bits[name] for name in names]
-        width = self.header.row_bytes
-        tuples: list[tuple[int, ...]] = []
-        for place in places:
-            row = int.from_bytes(self._read("rows", place * width, width), "little")
-            tuples.append(tuple([(row >> shift & mask) + least for shift, mask, least in bits]))
-        return tuples
+    def lack_reference(self, places: range) -> NDArray[np.bool_]:
+        """Return for each of some consecutive rows whether its reference is empty."""
+        raise NotImplementedError
 
-    def number(self, name: str, place: int) -> int:
-        """Return the value of the number column `name` in the row at `place`."""
-        field: LookupField = self._fields[name]
-        data = self._read("rows", place * self.header.row_bytes + field.offset, field.width)
-        return int.from_bytes(data, "little") + field.least
+    def _span(self, places: range) -> bytes:
+        """Return the records of consecutive rows, in ascending order."""
+        first = min(places[0], places[-1]) if places else 0
+        return self._read("rows", first * self._row_bytes, len(places) * self._row_bytes)
 
-    def _rows(self, places: Sequence[int]) -> NDArray[np.uint8]:
-        """Return a matrix with the bytes of the row at each place. Rows that lie close together share a read."""
-        width = self.header.row_bytes
-        if isinstance(places, range) and abs(places.step) == 1:
-            whole = np.frombuffer(self._span(places[0], places[-1]) if places else b"", np.uint8)
-            whole = whole.reshape(len(places), width)
-            return whole[:: places.step]
-        parts = [
-            np.frombuffer(self._span(cluster[0], cluster[-1]), np.uint8).reshape(-1, width)[
-                np.asarray(cluster) - min(cluster[0], cluster[-1])
-            ]
-            for cluster in _clusters(places, min(_GAP_ROWS, _GAP_BYTES // max(1, width)))
-        ]
-        return np.concatenate(parts) if parts else np.empty((0, width), np.uint8)
-
-    def _span(self, place: int, other_place: int) -> bytes:
-        """Return the bytes of all rows between the two positions, inclusive."""
-        first = min(place, other_place)
-        last = max(place, other_place)
-        width = self.header.row_bytes
-        return self._read("rows", first * width, (last + 1 - first) * width)
-
-    # ---- Text columns
-
-    def id(self, place: int) -> str:
-        """Return the id of the row at `place`, or "" if it has none, like the expiry of a hold."""
-        return self.ids((place,))[0]
-
-    def ids(self, places: Sequence[int]) -> list[str]:
-        """Return the ids of the rows at `places`, which may ascend or descend."""
-        return self.texts(places, ("id",))["id"]
-
-    @abstractmethod
-    def texts(self, places: Sequence[int], names: Sequence[str]) -> dict[str, list[str]]:
-        """Return the named text columns for the rows at `places`, which may ascend or descend."""
-
-    @abstractmethod
-    def lack_reference(self, places: Sequence[int]) -> NDArray[np.bool_]:
-        """Return, for each row at `places` (ascending or descending), whether its reference is empty."""
-
-    def _callers_numbered(self, numbers: Sequence[int]) -> list[str]:
-        """Return the names of the callers with these numbers, reading those that are not cached yet."""
-        names = self._caller_names
-        if unread := sorted(set(numbers) - names.keys()):
-            names.update(zip(unread, self._texts("callers", "caller_ends", unread), strict=True))
-        return [names[number] for number in numbers]
+    # ---- Refused transfers
 
     def failed_id(self, place: int) -> str:
         """Return the id at position `place` in the segment's table of refused transfers."""
-        return self._texts("failed", "failed_ends", (place,))[0]
+        return self._text("failed", "failed_ends", place)
 
     def refusal(self, place: int) -> Refusal:
         """Return why the ledger refused the id at position `place` in the segment's table of refused transfers."""
         if self.header.manifest.version < CALLERS_VERSION:
             return NO_REFUSAL
-        result, leg = _REFUSAL.unpack(self._read("refusals", place * _REFUSAL.size, _REFUSAL.size))
-        return Refusal(result, leg, self._texts("failed_callers", "failed_caller_ends", (place,))[0])
-
-    def _texts(self, section: str, ends: str, places: Sequence[int]) -> list[str]:
-        """Return the strings at `places` of a text column.
-
-        The section `section` has the concatenated strings, and the section `ends` the 4-byte offset at which each ends.
-        """
-        if not self.header.sections[section].size:
-            return [""] * len(places)
-        # This shortcut reads the previous string's end too, so it cannot serve place 0.
-        if len(places) == 1 and places[0]:
-            start, end = _TWO_ENDS.unpack(self._read(ends, 4 * places[0] - 4, 8))
-            return [self._read(section, start, end - start).decode()]
-        texts: list[str] = []
-        for cluster in _clusters(places):
-            first = min(cluster[0], cluster[-1])
-            last = max(cluster[0], cluster[-1])
-            # A string starts where the previous one ends, so one more end offset is read, except at the first row.
-            data = self._read(ends, 4 * max(0, first - 1), 4 * (last + 1 - max(0, first - 1)))
-            borders = struct.unpack(f"<{len(data) // 4}I", data)
-            borders = borders if first else (0, *borders)
-            spans = [(borders[place - first], borders[place - first + 1]) for place in cluster]
-            base = borders[0]
-            if borders[-1] - base > len(cluster) * _GAP_BYTES:
-                texts += [self._read(section, start, end - start).decode() for start, end in spans]
-            else:
-                whole = self._read(section, base, borders[-1] - base)
-                texts += [whole[start - base : end - base].decode() for start, end in spans]
-        return texts
+        result = self._item("refusals", 2 * place, 2)
+        leg = self._item("refusals", 2 * place + 1, 2)
+        return Refusal(result, leg, self._text("failed_callers", "failed_caller_ends", place))
 
     # ---- Rows by account
 
-    @abstractmethod
     def moved(self) -> Numbers:
         """Return the numbers of the accounts that have rows in this segment."""
+        raise NotImplementedError
 
-    @abstractmethod
-    def entries(self, account: int) -> range:
-        """Return the range of the account's entries in the index from accounts to rows, which may be empty."""
+    def entries(self, account: int, first: int, last: int) -> tuple[int, int]:
+        """Return the start and the end of the account's entries for the rows with the numbers [first, last)."""
+        start, end = self._all_entries(account)
+        if first > self.first:
+            start = self._first_entry_from(start, end, first - self.first)
+        if last < self.first + self.count:
+            end = self._first_entry_from(start, end, last - self.first)
+        return start, end
 
-    @abstractmethod
-    def entry_places(self, entries: range) -> list[int]:
-        """Return the row position for each of these `entries` of the index from accounts to rows, in the same order."""
+    def _all_entries(self, account: int) -> tuple[int, int]:
+        raise NotImplementedError
 
-    def entries_between(self, entries: range, first: int, last: int) -> range:
-        """Narrow an account's range of entries to those whose rows are at the positions [first, last)."""
+    def place_of(self, entry: int) -> int:
+        raise NotImplementedError
 
-        def place_at(entry: int) -> int:
-            return self.entry_places(range(entry, entry + 1))[0]
+    def _first_entry_from(self, start: int, end: int, place: int) -> int:
+        while start < end:
+            middle = (start + end) // 2
+            if self.place_of(middle) < place:
+                start = middle + 1
+            else:
+                end = middle
+        return start
 
-        start = bisect_left(entries, first, key=place_at) if first > 0 else 0
-        end = bisect_left(entries, last, key=place_at) if last < len(self) else len(entries)
-        return entries[start:end]
+    def _count_heads_below(self, section: str, account: int) -> int:
+        if self._heads is None:
+            self._heads = self._section(section)
+        return _count_below(self._heads, len(self._heads) // 4, 4, account)
 
-    def _read_heads(self, section: str) -> Sequence[int]:
-        return array("I", np.frombuffer(self._read(section, 0, self.header.sections[section].size), "<u4").tolist())
-
-    def close(self) -> None:
-        if "compiled" in vars(self):
-            # The cached property has been built. Keep the compiled code from reading through the closed descriptor.
-            self.compiled.descriptor = -1
-        self._pages.close()
+    # ---- Sections, which are read in whole pages
 
     def _read(self, section: str, offset: int, size: int) -> bytes:
         bounds = self.header.sections[section]
-        assert offset + size <= bounds.size, (section, offset, size, bounds)
-        return self._pages.read(size, self._start + bounds.start + offset) if size else b""
+        self.check(offset >= 0 and 0 <= size <= bounds.size - offset)
+        data: bytes = self._pages.read(size, self._start + bounds.start + offset)
+        return data
 
+    def _section(self, section: str) -> bytes:
+        return self._read(section, 0, self.header.sections[section].size)
 
-class ColumnarLookup(LookupFile):
-    """Reads a lookup file in the layout of releases before 0.5.0, in which each text column has its own sections."""
+    def _item(self, section: str, index: int, width: int) -> int:
+        """Return one number of a section that is an array."""
+        return loops.unsigned_at(self._read(section, index * width, width), 0, width)
 
-    def __init__(self, pages: PagedFile, header: LookupHeader, start: int) -> None:
-        super().__init__(pages, header, start)
-        # `_varying` has (name, section, file offset of the end offsets) for each text column that is not all empty.
-        self._varying = [
-            (name, plural, start + header.sections[ends].start)
-            for name, plural, ends in _TEXTS
-            if ends in header.sections and header.sections[ends].size
-        ]
-
-    def row(self, place: int) -> dict[str, Any]:
-        header = self.header
-        start = self._start
-        sections = header.sections
-        has_callers = header.manifest.version >= CALLERS_VERSION
-        # Without caller numbers, all rows have the same caller. Its name is read once.
-        needs_sole_caller = has_callers and not self._caller_names and not sections["caller_numbers"].size
-
-        # First read all that has a known offset, in one batch. `pieces` returns it in the order of `spans`.
-        width = header.row_bytes
-        spans = [(width, start + sections["rows"].start + place * width)]
-        if header.has_uuids:
-            spans.append((UUID_BYTES, start + sections["ids"].start + place * UUID_BYTES))
-        # For each string, read the previous row's end offset (its start) and its own. Row 0 starts at 0.
-        spans += [(8, ends + 4 * place - 4) if place else (4, ends) for _, _, ends in self._varying]
-        if needs_sole_caller:
-            spans.append((sections["callers"].size, start + sections["callers"].start))
-        # Also touch the pages that probably have the strings, so that the second read needs no disk.
-        spans += [(1, self._estimate_offset(name, place)) for name in header.marks]
-        pieces = iter(self._pages.pieces(spans))
-
-        row = int.from_bytes(next(pieces), "little")
-        cells = _NO_TEXTS.copy()
-        for name in TRANSFERS.numbers:
-            shift, mask, least = self._bits[name]
-            cells[name] = (row >> shift & mask) + least
-        if header.has_uuids:
-            digits = next(pieces).hex()
-            cells["id"] = "" if digits == _NO_UUID and self._has_no_id(place) else _uuid_of(digits)
-        text_spans = []
-        for _, plural, _ in self._varying:
-            first, last = _TWO_ENDS.unpack(next(pieces).rjust(_TWO_ENDS.size, b"\0"))
-            text_spans.append((last - first, start + sections[plural].start + first))
-        if needs_sole_caller:
-            self._caller_names[0] = next(pieces).decode()
-
-        # Then read the strings, whose offsets are known now.
-        for index, text in enumerate(self._pages.pieces(text_spans)):
-            cells[self._varying[index][0]] = text.decode()
-        if has_callers:
-            cells["caller"] = self._callers((place,))[0] if sections["caller_numbers"].size else self._caller_names[0]
-        return cells
-
-    def _ids(self, places: Sequence[int]) -> list[str]:
-        if not self.header.has_uuids:
-            return self._texts("ids", "id_ends", places)
-        ids: list[str] = []
-        for cluster in _clusters(places):
-            first = min(cluster[0], cluster[-1])
-            last = max(cluster[0], cluster[-1])
-            digits = self._read("ids", first * UUID_BYTES, (last + 1 - first) * UUID_BYTES).hex()
-            if len(cluster) > _FEW and _NO_UUID not in digits:
-                ids += _uuids_of(digits, np.asarray(cluster) - first)
-                continue
-            for place in cluster:
-                text = digits[32 * (place - first) : 32 * (place - first) + 32]
-                if text == _NO_UUID and self._has_no_id(place):
-                    ids.append("")
-                else:
-                    ids.append(_uuid_of(text))
-        return ids
-
-    def _has_no_id(self, place: int) -> bool:
-        """Return whether the row is an expiry or a change to an account. Its zeros are then not the all-zero UUID."""
-        flags = self.number("flags", place)
-        return flags == EXPIRY or (flags == NOTE and self.number("link", place) == NO_LINK)
-
-    def texts(self, places: Sequence[int], names: Sequence[str]) -> dict[str, list[str]]:
-        return {name: self._column(name, places) for name in names}
-
-    def _column(self, name: str, places: Sequence[int]) -> list[str]:
-        column = _COLUMNS[name]
-        if column.since > self.header.manifest.version:
-            return [""] * len(places)
-        if name == "id":
-            return self._ids(places)
-        if name == "caller":
-            return self._callers(places)
-        return self._texts(column.plural, f"{name}_ends", places)
-
-    def _callers(self, places: Sequence[int]) -> list[str]:
-        # If all rows have the same caller, the section of numbers is empty, and each row has caller 0.
-        numbers: list[int] = [0] * len(places)
-        if width := self.header.sections["caller_numbers"].size // len(self):
-            numbers = []
-            for cluster in _clusters(places):
-                first = min(cluster[0], cluster[-1])
-                last = max(cluster[0], cluster[-1])
-                cells = self._read("caller_numbers", first * width, (last + 1 - first) * width)
-                numbers += np.frombuffer(cells, f"<u{width}")[np.asarray(cluster) - first].tolist()
-        return self._callers_numbered(numbers)
-
-    def lack_reference(self, places: Sequence[int]) -> NDArray[np.bool_]:
-        if not len(places) or not self.header.sections["reference_ends"].size:
-            return np.ones(len(places), dtype=bool)
-        first = min(places[0], places[-1])
-        last = max(places[0], places[-1])
-        ends = np.frombuffer(self._read("reference_ends", 4 * first, 4 * (last + 1 - first)), "<u4").astype(np.int64)
-        start = int.from_bytes(self._read("reference_ends", 4 * first - 4, 4), "little") if first else 0
-        is_empty: NDArray[np.bool_] = np.diff(ends, prepend=start)[np.asarray(places) - first] == 0
-        return is_empty
-
-    def moved(self) -> Numbers:
-        accounts, starts = (
-            np.frombuffer(self._read(name, 0, self.header.sections[name].size), "<u4")
-            for name in ("accounts", "entry_starts")
-        )
-        # An account that occurs only in notes is listed, but has no entries.
-        return accounts.compress(starts[:-1] < starts[1:])
-
-    def entries(self, account: int) -> range:
-        if self._heads is None:
-            self._heads = self._read_heads("account_heads")
-        # The heads tell which block of the sorted accounts to read.
-        block = bisect_right(self._heads, account) - 1
-        if block < 0:
-            return range(0)
-        count = self.header.sections["accounts"].size // 4
-        first = block * HEAD_STRIDE
-        accounts = np.frombuffer(self._read("accounts", first * 4, 4 * min(HEAD_STRIDE, count - first)), "<u4")
-        place = int(np.searchsorted(accounts, account))
-        if place == len(accounts) or accounts[place] != account:
-            return range(0)
-        start, end = _TWO_ENDS.unpack(self._read("entry_starts", (first + place) * 4, 8))
-        return range(start, end)
-
-    def entry_places(self, entries: range) -> list[int]:
-        first = min(entries[0], entries[-1])
-        last = max(entries[0], entries[-1]) + 1
-        section, width = ("entries", 4) if "entries" in self.header.sections else ("short_entries", 3)
-        data = self._read(section, first * width, (last - first) * width)
-        # A stored entry is 2 * the row's place, plus 1 on the credit side.
-        return [int.from_bytes(data[offset : offset + width], "little") >> 1 for offset in range(0, len(data), width)][
-            :: entries.step
-        ]
+    def _text(self, section: str, ends: str, index: int) -> str:
+        """Return one of the strings that are concatenated in `section`. The section `ends` says where each ends."""
+        if not self.header.sections[section].size:
+            return ""
+        start = self._item(ends, index - 1, 4) if index else 0
+        return self._read(section, start, self._item(ends, index, 4) - start).decode()
 
 
 class RowMajorLookup(LookupFile):
-    """Reads a lookup file whose rows include their texts (lookup_records.py).
+    """Reads a lookup file whose records include their texts and a checksum (lookup_records.py).
 
     Its index from accounts to rows is the *directory*, in which each entry is `account << place_bits | place`.
-
-    This class verifies whole pages. The checksums of the single rows are for compiled code, which reads no whole page.
     """
 
-    def __init__(self, pages: PagedFile, header: LookupHeader, start: int) -> None:
-        super().__init__(pages, header, start)
-        assert header.records is not None
-        self._layout = header.records
-        self._block_entries = block_entries(header.records.entry_bytes)
-        # The text columns that are stored with each row, in the order of their bytes, without those that are all empty.
-        self._stored = [name for name, _, _ in _TEXTS if name in header.records.fields]
+    def __init__(
+        self, file: DiskFile, pages: PagedFile, read_cache: ReadCache, header: LookupHeader, start: int
+    ) -> None:
+        LookupFile.__init__(self, file, pages, read_cache, header, start)
+        layout = header.records
+        assert layout is not None
+        self._rows_start = start + header.sections["rows"].start
+        self._directory_start = start + header.sections["directory"].start
+        self._row_salt, self._directory_salt = salts_of(header.manifest.digest)
+        self._texts_offset = layout.texts_offset
+        self._texts_bytes = layout.texts_bytes
+        self._entry_count = layout.entries
+        self._entry_bytes = layout.entry_bytes
+        self._place_bits = layout.place_bits
+        self.check(1 <= self._entry_bytes <= 8 and 0 <= self._place_bits <= 32)
+        self._block_entries = block_entries(layout.entry_bytes)
+        # The sizes of a row's texts, in the order of their bytes. A column that is all empty has none.
+        self._sizes = [self._fields[column.name] for column in _TEXT_COLUMNS if column.name in layout.fields]
+        self._long_start = self._fields[LONG_TEXTS]
+        self._caller_number = self._fields["caller"] if "caller" in layout.fields else None
+        # This identifies the file in the cache of directories, without keeping it alive.
+        self._owner = object()
 
-    def row(self, place: int) -> dict[str, Any]:
-        data = self._span(place, place)
-        row = int.from_bytes(data[: self._layout.texts_offset], "little")
-        numbers = {name: (row >> shift & mask) + least for name, (shift, mask, least) in self._bits.items()}
-        cells = numbers | _NO_TEXTS
-        start = self._layout.texts_offset
-        size = sum(map(numbers.__getitem__, self._stored))
-        if size > self._layout.texts_bytes:
+    def record(self, place: int) -> bytes:
+        self.check(0 <= place < self.count)
+        return self._checked(self._rows_start, place, self._row_bytes, self._row_salt)
+
+    def _checked(self, start: int, number: int, size: int, salt: int) -> bytes:
+        """Read one record of the section at `start`, without the rest of its page, and verify its own checksum."""
+        page = (start + number * size) // CONTENT_BYTES
+        offset = (start + number * size) % CONTENT_BYTES
+        # If the record goes on in the next page, the checksum of its first page lies in the middle of it.
+        room = CONTENT_BYTES - offset
+        gap = _CHECKSUM_BYTES if size > room else 0
+        try:
+            data = self._read_cache.read_piece(
+                self._file, self._pages.descriptor, size + gap, page * PAGE_BYTES + offset
+            )
+        except CorruptionError as error:
+            raise PageDamagedError(self._file.name, page) from error
+        if gap:
+            data = data[:room] + data[room + gap :]
+        if len(data) != size or _checksum(data, salt + number) != loops.unsigned_at(data, size - 4, 4):
+            raise PageDamagedError(self._file.name, page)
+        return data
+
+    def _set_texts(self, cells: list[Any], place: int, record: bytes) -> None:
+        total = 0
+        for field in self._sizes:
+            total += field.of(record)
+        data = record
+        start = self._texts_offset
+        if total > self._texts_bytes:
             # The strings do not fit into the row, which has their offset in another section instead.
-            data = self._read(LONG_TEXTS, numbers[LONG_TEXTS], size)
+            data = self._read(LONG_TEXTS, self._long_start.of(record), total)
             start = 0
-        for name in self._stored:
-            text = data[start : start + numbers[name]]
-            start = start + numbers[name]
-            if name == "id" and text and self.header.has_uuids:
-                cells[name] = _uuid_of(text.hex())
-            else:
-                cells[name] = text.decode()
-        if "caller" in self._layout.fields:
-            cells["caller"] = self._callers_numbered((numbers["caller"],))[0]
-        return cells
+        for field in self._sizes:
+            end = start + field.of(record)
+            if end > start:
+                is_uuid = field.cell == _ID and self._has_uuids
+                cells[field.cell] = _uuid_of(data, start) if is_uuid else data[start:end].decode()
+            start = end
+        if self._caller_number is not None:
+            cells[_CALLER] = self._caller(self._caller_number.of(record))
 
-    def texts(self, places: Sequence[int], names: Sequence[str]) -> dict[str, list[str]]:
-        if len(places) <= _FEW_WHOLE:
-            rows = [self.row(place) for place in places]
-            return {name: [row[name] for row in rows] for name in names}
-        packed = self._rows(places)
-        texts = {name: [""] * len(places) for name in names}
-        numbers = {name: cells.tolist() for name, cells in self._columns_in(packed, [*self._layout.fields]).items()}
-        data, starts = self._with_long_texts(packed, numbers)
-        # A row's strings follow one another in the order of `_stored`, and `numbers` has their lengths.
-        for name in self._stored:
-            ends = [*map(add, starts, numbers[name])]
-            if name == "id" and name in texts and self.header.has_uuids:
-                texts[name] = _uuids_between(data, starts, ends)
-            elif name in texts:
-                texts[name] = [data[start:end].decode() for start, end in zip(starts, ends, strict=True)]
-            starts = ends
-        if "caller" in texts and "caller" in numbers:
-            texts["caller"] = self._callers_numbered(numbers["caller"])
-        return texts
-
-    def _with_long_texts(self, rows: NDArray[np.uint8], numbers: dict[str, list[int]]) -> tuple[bytes, list[int]]:
-        """Return the bytes of the rows followed by their long texts, and the offset of each row's first text."""
-        parts = [rows.tobytes()]
-        end = rows.size
-        starts = [*range(self._layout.texts_offset, end, self.header.row_bytes)]
-        if LONG_TEXTS in numbers:
-            for index, size in enumerate(map(sum, zip(*map(numbers.__getitem__, self._stored), strict=True))):
-                if size > self._layout.texts_bytes:
-                    parts.append(self._read(LONG_TEXTS, numbers[LONG_TEXTS][index], size))
-                    starts[index] = end
-                    end = end + size
-        return b"".join(parts), starts
-
-    def lack_reference(self, places: Sequence[int]) -> NDArray[np.bool_]:
+    def lack_reference(self, places: range) -> NDArray[np.bool_]:
         # In this layout, the field of a text column has the size of the row's text.
         is_empty: NDArray[np.bool_] = self.columns(places, ("reference",))["reference"] == 0
         return is_empty
 
     def moved(self) -> Numbers:
-        data = self._read("directory", 0, self.header.sections["directory"].size)
-        width = self._layout.entry_bytes
-        blocks = np.frombuffer(data, np.uint8).reshape(-1, BLOCK_BYTES)[:, : self._block_entries * width]
-        padded = np.zeros((self._layout.entries, 8), np.uint8)
-        padded[:, :width] = blocks.reshape(-1, width)[: len(padded)]
-        accounts = padded.view("<i8").reshape(-1) >> self._layout.place_bits
+        width = self._entry_bytes
+        blocks = np.frombuffer(self._section("directory"), np.uint8).reshape(-1, BLOCK_BYTES)
+        padded = np.zeros((self._entry_count, 8), np.uint8)
+        padded[:, :width] = blocks[:, : self._block_entries * width].reshape(-1, width)[: len(padded)]
+        accounts = padded.view("<i8").reshape(-1) >> self._place_bits
         return accounts.compress(np.diff(accounts, prepend=-1) != 0)
 
-    def entries(self, account: int) -> range:
-        return range(self._count_before(account), self._count_before(account + 1))
+    def _all_entries(self, account: int) -> tuple[int, int]:
+        return self._count_before(account), self._count_before(account + 1)
 
     def _count_before(self, account: int) -> int:
         """Return how many entries of the directory belong to accounts with lower numbers."""
-        if self._heads is None:
-            self._heads = self._read_heads("heads")
-        if (block := bisect_left(self._heads, account) - 1) < 0:
+        number = self._count_heads_below("heads", account) - 1
+        if number < 0:
             return 0
-        first = block * self._block_entries
-        width = self._layout.entry_bytes
-        data = self._read("directory", block * BLOCK_BYTES, BLOCK_BYTES)
-        starts = range(0, width * min(self._block_entries, self._layout.entries - first), width)
-        least = account << self._layout.place_bits
-        return first + bisect_left(
-            starts, least, key=lambda offset: int.from_bytes(data[offset : offset + width], "little")
-        )
+        first = number * self._block_entries
+        count = min(self._block_entries, self._entry_count - first)
+        return first + _count_below(self._block(number), count, self._entry_bytes, account << self._place_bits)
 
-    def entry_places(self, entries: range) -> list[int]:
-        count = self._block_entries
-        width = self._layout.entry_bytes
-        mask = (1 << self._layout.place_bits) - 1
-        first, last = sorted((entries[0] // count, entries[-1] // count))
-        data = self._read("directory", first * BLOCK_BYTES, (last + 1 - first) * BLOCK_BYTES)
-        starts = ((entry // count - first) * BLOCK_BYTES + entry % count * width for entry in entries)
-        return [int.from_bytes(data[offset : offset + width], "little") & mask for offset in starts]
+    def place_of(self, entry: int) -> int:
+        block = self._block(entry // self._block_entries)
+        stored = loops.unsigned_at(block, entry % self._block_entries * self._entry_bytes, self._entry_bytes)
+        return stored & ~(_MASK << self._place_bits)
 
-
-def _uuids_between(data: bytes, starts: list[int], ends: list[int]) -> list[str]:
-    """Return the UUIDs that are packed at these offsets of `data`, with "" for each empty range."""
-    packed = [data[start:end] for start, end in zip(starts, ends, strict=True)]
-    if all(packed):
-        return _uuids_of(b"".join(packed).hex(), np.arange(len(packed)))
-    return [_uuid_of(uuid.hex()) if uuid else "" for uuid in packed]
+    def _block(self, number: int) -> bytes:
+        """Return a block of the directory, through the cache."""
+        slots = self._read_cache.directory_slots
+        # A row has two entries, so the blocks of consecutive segments get consecutive slots.
+        slot = (2 * self.first // self._block_entries + number) % len(slots)
+        owner, cached_number, block = slots[slot]
+        if owner is not self._owner or cached_number != number:
+            block = self._checked(self._directory_start, number, BLOCK_BYTES, self._directory_salt)
+            slots[slot] = self._owner, number, block
+        return block
 
 
-def _uuid_of(digits: str) -> str:
-    return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
+class ColumnarLookup(LookupFile):
+    """Reads a lookup file in which each text column has its own sections."""
+
+    def _set_texts(self, cells: list[Any], place: int, record: bytes) -> None:
+        version = self.header.manifest.version
+        columns = [column for column in COLUMNS if column.name in TRANSFERS.texts and column.since <= version]
+        texts = self._read_cache.each(partial(self._text_in, place), columns)
+        for column, text in zip(columns, texts, strict=True):
+            cells[_CELLS[column.name]] = text
+        # An expiry and a change to an account have no id. Their zeros are not the all-zero UUID.
+        flags = cells[_CELLS["flags"]]
+        if flags == EXPIRY or (flags == NOTE and cells[_CELLS["link"]] == NO_LINK):
+            cells[_ID] = ""
+
+    def _text_in(self, place: int, column: Column) -> str:
+        if column.name == "caller":
+            # If all rows have the same caller, the section of numbers is empty, and each row has caller 0.
+            width = self.header.sections["caller_numbers"].size // self.count
+            return self._caller(self._item("caller_numbers", place, width))
+        if column.name == "id" and self._has_uuids:
+            return _uuid_of(self._read("ids", place * UUID_BYTES, UUID_BYTES), 0)
+        return self._text(column.plural, f"{column.name}_ends", place)
+
+    def lack_reference(self, places: range) -> NDArray[np.bool_]:
+        if not places or not self.header.sections["reference_ends"].size:
+            return np.ones(len(places), dtype=bool)
+        first = min(places[0], places[-1])
+        ends = np.frombuffer(self._read("reference_ends", 4 * first, 4 * len(places)), "<u4").astype(np.int64)
+        start = self._item("reference_ends", first - 1, 4) if first else 0
+        is_empty: NDArray[np.bool_] = np.diff(ends, prepend=start)[:: places.step] == 0
+        return is_empty
+
+    def moved(self) -> Numbers:
+        starts = np.frombuffer(self._section("entry_starts"), "<u4")
+        # An account that occurs only in notes is listed, but has no entries.
+        return np.frombuffer(self._section("accounts"), "<u4").compress(starts[:-1] < starts[1:])
+
+    def _all_entries(self, account: int) -> tuple[int, int]:
+        # The heads tell which part of the sorted accounts to read.
+        first = (self._count_heads_below("account_heads", account + 1) - 1) * HEAD_STRIDE
+        if first < 0:
+            return 0, 0
+        count = min(HEAD_STRIDE, self.header.sections["accounts"].size // 4 - first)
+        accounts = self._read("accounts", 4 * first, 4 * count)
+        start = self._item("entry_starts", first + _count_below(accounts, count, 4, account), 4)
+        return start, self._item("entry_starts", first + _count_below(accounts, count, 4, account + 1), 4)
+
+    def place_of(self, entry: int) -> int:
+        # A stored entry is 2 * the row's place, plus 1 on the credit side.
+        if "entries" in self.header.sections:
+            return self._item("entries", entry, 4) >> 1
+        return self._item("short_entries", entry, 3) >> 1
 
 
-def _uuids_of(digits: str, places: Ints) -> list[str]:
-    """Return the ids at the indexes `places` as UUID strings. `digits` has 32 hexadecimal digits for each id."""
-    lines = np.tile(_UUID_LINE, (len(places), 1))
-    lines[:, _UUID_DIGITS] = np.frombuffer(digits.encode(), np.uint8).reshape(-1, 2 * UUID_BYTES)[places]
-    return lines.tobytes().decode().split()
+def _checksum(record: bytes, seed: int) -> int:
+    """Return the checksum of a record's 32-bit words but the last. lookup_records.py defines and writes it."""
+    total = 0
+    for offset in range(len(record) - 8, -1, -4):
+        total = (total + loops.unsigned_at(record, offset, 4)) * ODD & _MASK
+    return ((total + seed) * ODD & _MASK) >> 32
 
 
-def _clusters(places: Sequence[int], gap: int = _GAP_ROWS) -> Iterator[Sequence[int]]:
-    """Split row positions into groups that are close enough together to be read at once."""
-    if isinstance(places, range) and places and abs(places.step) == 1:
-        yield places
-        return
-    start = 0
-    for end in range(1, len(places) + 1):
-        if end == len(places) or abs(places[end] - places[end - 1]) > gap:
-            yield places[start:end]
-            start = end
+def _count_below(data: bytes, count: int, width: int, key: int) -> int:
+    """Return how many of the first `count` ascending numbers of `width` bytes in `data` are less than `key`."""
+    low = 0
+    while low < count:
+        middle = (low + count) // 2
+        if loops.unsigned_at(data, middle * width, width) < key:
+            low = middle + 1
+        else:
+            count = middle
+    return low
+
+
+def _uuid_of(data: bytes, start: int) -> str:
+    """Spell out the UUID whose 16 bytes begin at `start`."""
+    text = bytearray(_NO_UUID)
+    for index in range(UUID_BYTES):
+        byte = data[start + index]
+        offset = _UUID_OFFSETS[index]
+        text[offset] = _DIGITS[byte >> 4]
+        text[offset + 1] = _DIGITS[byte & 15]
+    return text.decode("ascii")

@@ -10,8 +10,7 @@ The offsets that callers pass refer to the content alone, without the crcs.
 import os
 import resource
 import struct
-from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 import numpy as np
@@ -31,7 +30,7 @@ CONTENT_BYTES: Final = PAGE_BYTES - _CRC.size
 # A file is produced in parts of _PART_PAGES pages, and verified in steps of _STEP_PAGES pages.
 _PART_PAGES: Final = 256
 _STEP_PAGES: Final = 64
-# Only files with a lower descriptor are mapped. Each takes two of the 65,530 mappings that Linux allows a process.
+# Only files with a lower descriptor are mapped. Each takes one of the 65,530 mappings that Linux allows a process.
 _MAPPED_DESCRIPTORS_MAX: Final = 24_576
 
 
@@ -111,20 +110,20 @@ def check_pages(file: DiskFile, step_pages: int = _STEP_PAGES) -> Steps:
         raise PageDamagedError(file.name, count)
 
 
-def _cache_maps(descriptor: int, size_bytes: int) -> tuple[object, ...]:
-    """Return a CacheMap of the file for `native.sealing` and one for `native.paging`, or nothing if that is unsafe.
+def _try_map(descriptor: int, size_bytes: int) -> object:
+    """Return a CacheMap of the file, or None if that is unsafe.
 
-    On overlayfs, these two compiled modules need a map to tell which pages they can read without waiting for the disk.
+    On overlayfs, compiled code needs a map to tell which pages it can read without waiting for the disk.
     A map is unsafe under a limit on address space, against which it counts. It is also unsafe in a systemd unit: with a
-    map the modules call mincore, and the usual `SystemCallFilter=@system-service` kills the process for that.
+    map a read calls mincore, and the usual `SystemCallFilter=@system-service` kills the process for that.
     """
     # systemd sets this variable for each unit that it starts.
     is_systemd_unit = "INVOCATION_ID" in os.environ
     if is_systemd_unit or resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
-        return ()
+        return None
     if descriptor >= _MAPPED_DESCRIPTORS_MAX:
-        return ()
-    return native.sealing.CacheMap(descriptor, size_bytes), native.paging.CacheMap(descriptor, size_bytes)
+        return None
+    return native.sealing.CacheMap(descriptor, size_bytes)
 
 
 class PagedFile:
@@ -140,10 +139,10 @@ class PagedFile:
         self._owner = object()
         # The file descriptor if compiled code can read the file, or else None.
         self.descriptor = file.fileno() if native.IS_COMPILED and isinstance(file, RealFile) else None
-        # Nothing reads this field. It keeps the maps alive, which the compiled modules find by the descriptor.
-        self._cache_maps: tuple[object, ...] = ()
+        # Nothing reads this field. It keeps the map alive, which compiled code finds by the descriptor.
+        self._cache_map: object = None
         if read_cache is not None and self.descriptor is not None:
-            self._cache_maps = _cache_maps(self.descriptor, file.size())
+            self._cache_map = _try_map(self.descriptor, file.size())
         # The checksum of the first page, or None until it is known.
         self.first_crc = None if start is None else _first_crc_of(start)
 
@@ -157,39 +156,15 @@ class PagedFile:
         count = -(-(start + size) // CONTENT_BYTES)  # This division rounds up.
         return self.pages(first, count)[start : start + size]
 
-    def pieces(self, spans: list[tuple[int, int]]) -> list[bytes]:
-        """Read several (size, offset) ranges with one batch of disk reads, bypassing the cache."""
-        if self.first_crc is None:
-            self.pages(0)  # Reading page 0 sets `first_crc`, without which no other page can be verified.
-        # `numbers` collects the pages to read, and `slices` where each span lies within their joined content.
-        numbers: list[int] = []
-        slices: list[slice] = []
-        file_bytes = self._file.size()
-        for size, offset in spans:
-            # Sizes and offsets may themselves have been read from the file.
-            if size < 0 or offset < 0 or (size and offset + size > file_bytes):
-                raise PageDamagedError(self._file.name, max(0, offset) // CONTENT_BYTES)
-            start = len(numbers) * CONTENT_BYTES + offset % CONTENT_BYTES
-            slices.append(slice(start, start + size))
-            if size:
-                numbers += range(offset // CONTENT_BYTES, (offset + size - 1) // CONTENT_BYTES + 1)
-        offsets = array("q", [number * PAGE_BYTES for number in numbers])
-        data = memoryview(self._read_cache.gather(self._file, offsets, PAGE_BYTES))
-        content = b"".join([self._content(data, place, number) for place, number in enumerate(numbers)])
-        return [content[cut] for cut in slices]
-
-    def _content(self, data: memoryview, place: int, number: int) -> memoryview:
-        """Verify page `number` of the file, which is page `place` of the buffer `data`, and return its content."""
-        start = place * PAGE_BYTES
-        content = data[start : start + CONTENT_BYTES]
-        crc = data[start + CONTENT_BYTES : start + PAGE_BYTES]
-        if crc != _CRC.pack(_crc_of(content, number, self.first_crc or 0)):
+    def _content(self, page: bytes, number: int) -> bytes:
+        """Verify page `number` of the file, and return its content."""
+        content = page[:CONTENT_BYTES]
+        crc = _crc_of(content, number, self.first_crc or 0)
+        if page[CONTENT_BYTES:] != _CRC.pack(crc):
             raise PageDamagedError(self._file.name, number)
+        if not number:
+            self.first_crc = crc
         return content
-
-    def hint_reads(self, offsets: Iterable[int]) -> None:
-        """Announce that the content at these offsets is about to be read, so that the disk can fetch it together."""
-        self._read_cache.hint_reads(self._file, (offset // CONTENT_BYTES * PAGE_BYTES for offset in offsets))
 
     def read_ahead(self, offset: int, step: int) -> None:
         """Ask the disk for the part of the file around `offset`, and for the next one in the direction `step`."""
@@ -203,16 +178,13 @@ class PagedFile:
         if self.first_crc is None and first > 0:
             self.pages(0, 1)
         try:
-            data = self._read_cache.pread(self._file, count * PAGE_BYTES, first * PAGE_BYTES)
+            data = self._read_cache.read_piece(self._file, self.descriptor, count * PAGE_BYTES, first * PAGE_BYTES)
         except CorruptionError as error:
             raise PageDamagedError(self._file.name, first) from error
-        view = memoryview(data)
-        parts = []
-        for place in range(count):
-            parts.append(self._content(view, place, first + place))
-            if first + place == 0:
-                self.first_crc = _CRC.unpack_from(view, CONTENT_BYTES)[0]
-        return b"".join(parts)
+        if count == 1:
+            return self._content(data, first)
+        pages = range(count)
+        return b"".join([self._content(data[at * PAGE_BYTES : (at + 1) * PAGE_BYTES], first + at) for at in pages])
 
     def damage(self) -> PageDamagedError:
         """Return the error to raise when pages have correct checksums but contradict each other."""
@@ -220,5 +192,5 @@ class PagedFile:
 
     def close(self) -> None:
         self.descriptor = None
-        self._cache_maps = ()
+        self._cache_map = None
         self._file.close()

@@ -21,9 +21,9 @@ from raftpay.history.files import try_open_derived
 from raftpay.history.index.keys import IndexEntries
 from raftpay.history.index.pages import PAGE_BYTES, PageDamagedError
 from raftpay.history.index.read_cache import ReadCache
+from raftpay.history.index.run_reader import IndexRun
 from raftpay.history.index.runs import (
     ORDINALS_MAX,
-    IndexRun,
     RunHeader,
     RunLayout,
     check_space,
@@ -69,7 +69,7 @@ class RunSet(ABC):
 
     def __init__(self, disk: Disk, read_cache: ReadCache) -> None:
         self._disk = disk
-        self._read_cache = read_cache
+        self.read_cache = read_cache
         # The index's files, oldest first. They cover the segments from number 0 on, without a gap. The key index
         # overrides `_activate_waiting` to allow gaps.
         self.runs: tuple[IndexRun, ...] = ()
@@ -165,11 +165,11 @@ class RunSet(ABC):
         self._switch_to(runs)
 
     def _reader_of(self, head: RunHeader) -> IndexRun:
-        return IndexRun(head, self._read_cache, partial(self._read_cache.open, self._disk), self.prefix)
+        return IndexRun(head, self.read_cache, partial(self.read_cache.open, self._disk), self.prefix)
 
     def _switch_to(self, runs: Sequence[IndexRun]) -> None:
         """Switch readers to the index files `runs`. Once this returns, no reader uses the previous files."""
-        with self._read_cache.lock:
+        with self.read_cache.lock:
             self.runs = tuple(runs)
             self.damaged &= {run.name for run in runs}
 
@@ -189,7 +189,7 @@ class RunSet(ABC):
 
     def distrust(self, name: str) -> None:
         """Mark the index file with this name as damaged, if it exists, so that `work` rebuilds it."""
-        with self._read_cache.lock:
+        with self.read_cache.lock:
             self.damaged.update(run.name for run in self.runs if run.name == name)
         self.retry_deferred()
 
@@ -291,7 +291,7 @@ class RunSet(ABC):
         check_space(self._disk, run.head)
         head = yield from self._build(run.segments, run.name)
         self._replace([run], head)
-        with self._read_cache.lock:
+        with self.read_cache.lock:
             self.damaged.discard(run.name)
         if run.name in self._found_in_use:
             self._found_in_use.discard(run.name)

@@ -1,4 +1,4 @@
-"""Reads, writes and merges index runs. A run is an immutable, sorted file that indexes some consecutive segments.
+"""Defines, writes and merges index runs. A run is an immutable, sorted file that indexes some consecutive segments.
 
 An entry is a key's hash (its *fingerprint*) and the position of a row (its *ordinal*). Ordinals count through the whole
 history: each segment's rows, then its refused ids. A run stores them as offsets from its first ordinal, the *base*.
@@ -9,7 +9,8 @@ history: each segment's rows, then its refused ids. A run stores them as offsets
 | filter | a Bloom filter (bloom_filter.py) |
 | levels | a B-tree: all entries in order; then the first entry of each of those pages; and so on, up to one page |
 
-key_index.py and account_index.py both store their entries in runs, and run_set.py decides which runs to merge.
+key_index.py and account_index.py both store their entries in runs, run_reader.py searches them, and run_set.py
+decides which runs to merge.
 
 Runs are local to this node and not part of the replicated state: a missing or corrupt one is rebuilt from the segments.
 Writing and merging use a constant amount of memory. The same segments and hash seed always give the same bytes.
@@ -17,20 +18,15 @@ Writing and merging use a constant amount of memory. The same segments and hash 
 
 import re
 import struct
-from array import array
-from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
-from itertools import chain, islice
-from mmap import mmap
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 import numpy as np
 from crc32c import crc32c
 from numpy.typing import NDArray
 
-from raftpay import native
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.history.chain import DERIVED_FOLDER, Manifest
 from raftpay.history.columns import SegmentColumns
@@ -47,7 +43,6 @@ from raftpay.history.index.pages import (
     check_pages,
     with_checksums,
 )
-from raftpay.history.index.read_cache import ReadCache
 from raftpay.storage.atomic_files import put_in_place, temporary_name
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk, DiskFile
@@ -64,10 +59,6 @@ _NAME: Final = re.compile(rf"{DERIVED_FOLDER}/([a-z]+)-([0-9]{{8,}})-([0-9]{{8,}
 _MAGIC: Final = b"raftpayI"
 # A file begins with the magic, the format version, and the length of the encoded header.
 _START: Final = struct.Struct("<8sII")
-# Testing at least this many keys at once suggests that the whole Bloom filter will be needed. Each such test therefore
-# loads the next `_LOADED_PAGES` pages of the filter into memory.
-_MANY_KEYS: Final = 128
-_LOADED_PAGES: Final = 128
 
 
 def run_name(segments: range, prefix: str = IDS) -> str:
@@ -135,174 +126,6 @@ class RunLayout:
             count = pages if pages > 1 else 0
         # The size of the whole file, in pages.
         self.pages = page
-
-
-class _OpenedRun(NamedTuple):
-    file: DiskFile
-    paged: PagedFile
-
-
-class IndexRun:
-    """Reads one index file. Use it only within `ReadCache.do`. Raises PageDamagedError if it is missing or corrupt.
-
-    `open_file` opens a file by name, and returns None if it is missing.
-    """
-
-    def __init__(
-        self, head: RunHeader, read_cache: ReadCache, open_file: Callable[[str], DiskFile | None], prefix: str = IDS
-    ) -> None:
-        self.head = head
-        self.layout = RunLayout(head)
-        self.segments = range(head.first, head.last + 1)
-        self.name = run_name(self.segments, prefix)
-        # Caches the Bloom filter's blocks that have been read, or is None if the cache has no space for them.
-        self.memory: mmap | None = None
-        # How many of the filter's first pages `_load_more` has copied into `memory`, and whether it should run again.
-        self._loaded_pages = 0
-        self._is_load_due = False
-        # Whether the Bloom filter was found corrupt. Searches stay correct, because they then let every key pass.
-        self.has_bad_filter = False
-        self._read_cache = read_cache
-        self._open_file = open_file
-        self._opened: _OpenedRun | None = None
-        # While the file is open, this describes it to the compiled code in native/paging.pyx.
-        self.compiled: native.paging.Run | None = None
-        # Identifies this index file in the page cache. Using `self` would keep this object alive after it is replaced.
-        self._owner = object()
-        self._shape = (*self.layout.filter,)
-
-    @property
-    def filter_bytes(self) -> int:
-        """The number of bytes needed to cache the part of the Bloom filter that covers ids."""
-        return self.layout.filter.id_blocks * BLOCK_BYTES
-
-    def close(self) -> None:
-        """Close the index file. The next read opens it again."""
-        opened = self._opened
-        self._opened = None
-        self.compiled = None
-        if opened is not None:
-            opened.paged.close()
-
-    def _open(self) -> _OpenedRun:
-        if self._opened is None:
-            file = self._open_file(self.name)
-            if file is None:
-                raise PageDamagedError(self.name, 0)
-            # With `start`, all pages count as corrupt if the file has another header than the one that is expected.
-            self._opened = _OpenedRun(file, PagedFile(file, self._read_cache, start=self.head.encode()))
-            if self._opened.paged.descriptor is not None:
-                self.compiled = native.paging.Run(self._opened.paged, self._shape, self.layout.levels)
-        return self._opened
-
-    def sift(self, hashes: "array[int]", places: "array[int]") -> "array[int]":
-        """Return the `places` (indexes into `hashes`) that pass this file's Bloom filter, in any order."""
-        if len(places) >= _MANY_KEYS and not self.has_bad_filter:
-            # `ReadCache.do` repeats a read whose data was not cached. Only the first attempt makes a load due.
-            # Otherwise each repetition would load a further part, miss the cache again, and be repeated again.
-            self._is_load_due |= not self._read_cache.is_repeating
-            if self._is_load_due:
-                self._load_more()
-                self._is_load_due = False
-        passed = bloom_filter.sift(hashes, places, self._shape, self.memory, self._blocks)
-        self.has_bad_filter |= passed is None
-        return places if passed is None else passed
-
-    def _load_more(self) -> None:
-        """Copy the next _LOADED_PAGES pages of the Bloom filter into `memory`, if it has room for more."""
-        memory = self.memory
-        size = BLOCKS_PER_PAGE * BLOCK_BYTES
-        start = self._loaded_pages * size
-        if memory is None or start >= len(memory):
-            return
-        count = min(_LOADED_PAGES, -(-(len(memory) - start) // size))
-        try:
-            data = memoryview(self._open().paged.pages(self.layout.filter.first_page + self._loaded_pages, count))
-        except CorruptionError:
-            self.has_bad_filter = True
-            return
-        blocks = b"".join([data[at : at + size] for at in range(0, len(data), CONTENT_BYTES)])[: len(memory) - start]
-        memory[start : start + len(blocks)] = blocks
-        self._loaded_pages += count
-
-    def _blocks(self, offsets: "array[int]") -> bytes:
-        """Read the Bloom filter's blocks at these offsets of the file."""
-        try:
-            data = self._read_cache.gather(self._open().file, offsets, BLOCK_BYTES)
-        except CorruptionError:
-            data = b""
-        # After a failed read, return zeros, which fail the checksum and so mark the filter as corrupt.
-        return data if len(data) == len(offsets) * BLOCK_BYTES else bytes(len(offsets) * BLOCK_BYTES)
-
-    def few(self, hashes: "array[int]", count_max: int, *, is_sifted: bool) -> list[int]:
-        """Return the row positions (ordinals) stored under `hashes`, at most `count_max` + 1 of them.
-
-        A result of that length tells the caller that there are too many. With `is_sifted`, the Bloom filter is tested
-        first.
-        """
-        places = array("q", range(len(hashes)))
-        passed = sorted(self.sift(hashes, places)) if is_sifted else places
-        if not passed:
-            return []
-        among = range(self.head.base, self.head.end)
-        matches = self._read_cache.each(
-            lambda place: [*islice(self.ordinals(hashes[place], among), count_max + 1)], passed
-        )
-        return [*islice(chain.from_iterable(matches), count_max + 1)]
-
-    def ordinals(self, fingerprint: int, among: range) -> Iterator[int]:
-        """Yield the row positions in the range `among` that are stored under a key's hash, in that range's order."""
-        head = self.head
-        if not head.count:
-            return
-        # Going up, start at the first entry that is not below `among.start`. Going down, find the first entry above
-        # `among.start`, and start one before it.
-        place = self._place_of(fingerprint, among.start + (among.step < 0) - head.base) - (among.step < 0)
-        while 0 <= place < head.count:
-            page_number, slot = divmod(place, PAGE_ENTRIES)
-            hashes, offsets = self._page(0, page_number)
-            while 0 <= slot < len(hashes):
-                if hashes[slot] != fingerprint or head.base + offsets[slot] not in among:
-                    return
-                yield head.base + offsets[slot]
-                slot += among.step
-            place = page_number * PAGE_ENTRIES + slot
-
-    def entries(self, keys: range) -> Iterator[tuple[int, int]]:
-        """Yield the (fingerprint, offset) entries whose fingerprints lie in the range `keys`, in its direction."""
-        # Going down, find the first entry above `keys.start`, and start one before it.
-        place = self._place_of(keys.start + (keys.step < 0), 0) - (keys.step < 0)
-        while 0 <= place < self.head.count:
-            page_number, slot = divmod(place, PAGE_ENTRIES)
-            hashes, offsets = self._page(0, page_number)
-            if hashes[slot] not in keys:
-                return
-            yield hashes[slot], offsets[slot]
-            place += keys.step
-
-    def _place_of(self, fingerprint: int, offset: int) -> int:
-        """Return the number of entries that sort before (fingerprint, offset)."""
-        place = 0
-        for level in reversed(range(len(self.layout.levels))):
-            hashes, offsets = self._page(level, place)
-            slot = bisect_left(hashes, fingerprint)
-            if slot < len(hashes) and hashes[slot] == fingerprint:
-                slot = bisect_left(offsets, offset, slot, bisect_right(hashes, fingerprint, slot))
-            # Above the leaves, `place` becomes the page to search on the next level: the last one that begins before
-            # the wanted entry. In a leaf, it becomes the entry's index.
-            place = place * PAGE_ENTRIES + (max(0, slot - 1) if level else slot)
-        return place
-
-    def _page(self, level: int, number: int) -> tuple[memoryview, memoryview]:
-        """Return the fingerprints and the offsets in one page of the B-tree, through the cache."""
-        return self._read_cache.page(self._owner, (level, number), self._read_page)
-
-    def _read_page(self, place: tuple[int, int]) -> tuple[memoryview, memoryview]:
-        level, number = place
-        first, count = self.layout.levels[level]
-        view = memoryview(self._open().paged.pages(first + number))
-        count = min(PAGE_ENTRIES, count - number * PAGE_ENTRIES)
-        return view[: 8 * count].cast("Q"), view[OFFSETS_START : OFFSETS_START + 4 * count].cast("I")
 
 
 # Background work yields after it has read, merged or verified about this many pages.

@@ -14,7 +14,7 @@ Rows can also be read earlier still, and *kept* here until that prefetch. A meth
 that yields wherever other work may run (slices.py).
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain, islice
@@ -24,10 +24,11 @@ from msgspec import structs
 
 from raftpay.errors import StorageError
 from raftpay.ledger.flags import NOTE, PENDING, REVERSAL, VOID
+from raftpay.ledger.query.account_walk import next_part
 from raftpay.ledger.query.recent_history import RecentHistory, search
 from raftpay.ledger.query.refund_reader import RefundReader
-from raftpay.ledger.results import Refusal
-from raftpay.ledger.row import LedgerRow, RowBlock
+from raftpay.ledger.query.row_finder import ROWS_PER_SLICE, RowFinder
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.sealed_history import (
     AccountRow,
     AccountRows,
@@ -50,9 +51,6 @@ from raftpay.ledger.types import (
     Transfer,
 )
 
-# A query reads at most this many rows at once. That bounds its memory, as each row may have 8 KiB of metadata.
-ROWS_PER_SLICE: Final = 256
-
 
 class EmptySealedHistory:
     """A SealedHistory without any rows, for a ledger that keeps everything in memory."""
@@ -66,6 +64,9 @@ class EmptySealedHistory:
     def find(self, ids: Sequence[str]) -> Slices[Mapping[str, LedgerRow | FailedId]]:
         yield from ()
         return {}
+
+    def try_untargeted(self, id_: str) -> LedgerRow | None:
+        return None
 
     def targeting(self, rows: Sequence[int], *, end: int) -> Slices[Mapping[int, TargetTotals]]:
         yield from ()
@@ -93,7 +94,7 @@ class EmptySealedHistory:
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
         yield from ()
-        return AccountRows((), 0, None)
+        return AccountRows([], [], 0, None)
 
     def last_account_rows(self, accounts: Sequence[int], *, last: int, time: int) -> Slices[list[AccountRow | None]]:
         yield from ()
@@ -114,13 +115,6 @@ def _number_to_try(low: int, high: int) -> int:
     if high:
         return (low + high) // 2
     return max(1, 2 * low)
-
-
-def _is_before(found: LedgerRow | FailedId, block: RowBlock) -> bool:
-    """Return whether the row or the refusal is older than everything in the block."""
-    if isinstance(found, LedgerRow):
-        return found.row < block.first
-    return found.number < block.first_failed
 
 
 @dataclass(slots=True)
@@ -148,17 +142,13 @@ class OldRows:
     refund_changes: int = 0
 
 
-class RowHistory:
+class RowHistory(RowFinder):
     """Finds rows by id, number, time or account, in memory and on disk, and prefetches those that a command needs."""
 
     def __init__(self, tables: LedgerTables, sealed: SealedHistory) -> None:
-        self._tables = tables
-        self._sealed = sealed
+        super().__init__(tables, sealed)
         self._recent = RecentHistory(tables)
-        # The rows and refusals that `prefetch` has put into the tables for the current command, by id.
-        self._prefetched: dict[str, LedgerRow | FailedId] = {}
-        # What `keep_rows` has read: rows and refusals by their ids, and legs by the id of their transaction.
-        self._kept: dict[str, LedgerRow | FailedId] = {}
+        # The legs that `keep_rows` has read, by the id of their transaction.
         self._kept_legs: dict[str, list[LedgerRow]] = {}
         # By row number, what `targeting` has returned for the kept rows, or None if nothing targets the row.
         # `_kept_end` is the `end` that it was called with.
@@ -195,7 +185,9 @@ class RowHistory:
         for row in dict.fromkeys(refunded):
             on_disk = old.refunds.get(row) or TargetTotals()
             if row not in amounts.reversed_refunds and (amounts.in_memory(row) or on_disk.amount):
-                old.reversed_refunds[row] = yield from RefundReader(self._tables, self._sealed).reversed_refunds(row)
+                old.reversed_refunds[row] = yield from RefundReader(
+                    self._tables, self._sealed, len(self._tables.transfers)
+                ).reversed_refunds(row)
         return old
 
     def _read_named(self, old: OldRows, candidates: list[str], reversed_ids: Sequence[str]) -> Slices[None]:
@@ -302,18 +294,6 @@ class RowHistory:
         self._kept_totals = {row: totals.get(row) for row in rows}
         self._kept_end = end
 
-    # Lookups by transfer id.
-
-    def sealed_among(self, ids: Sequence[str]) -> Slices[list[str]]:
-        """Return those of the ids that may belong to rows or refusals that have left memory."""
-        kept: list[str] = []
-        others = ids
-        if self._kept:
-            kept = [id_ for id_ in ids if id_ in self._kept]
-        if kept:
-            others = [id_ for id_ in ids if id_ not in self._kept]
-        return kept + (yield from self._sealed.may_contain(others, segments=self._tables.transfers.base_segment))
-
     def forget_kept_rows(self) -> None:
         self._kept = {}
         self._kept_legs = {}
@@ -402,79 +382,6 @@ class RowHistory:
                 yield
         return newest_rows
 
-    def lookup(self, ids: Sequence[str]) -> Slices[list[LedgerRow | None]]:
-        """Return the row with each id, or None for an id that is unknown when this generator finishes."""
-        transfers = self._tables.transfers
-        older: dict[str, LedgerRow | FailedId] = {}
-        # Rows leave memory when a block is dropped, and when holds that had outlived their block are removed after they
-        # have ended (`shrinks`). This counts both. If neither has ever happened, the disk is not searched.
-        evictions = 0
-        while evictions < transfers.dropped_blocks + transfers.retained.shrinks:
-            # More rows may leave memory while the disk is being read. If any do, the loop searches again.
-            evictions = transfers.dropped_blocks + transfers.retained.shrinks
-            older |= yield from self._find_dropped([id_ for id_ in ids if id_ and id_ not in older])
-        sealed = {id_: ledger_row for id_, ledger_row in older.items() if isinstance(ledger_row, LedgerRow)}
-        return [transfers.find(id_) or sealed.get(id_) for id_ in ids]
-
-    def visit(self, ids: Sequence[str], take: Callable[[LedgerRow], None]) -> Slices[None]:
-        """Call `take` once with the row of each id that exists. This needs less memory than `lookup`."""
-        missing = list(dict.fromkeys(ids))
-        if len(missing) > ROWS_PER_SLICE:
-            asked = missing
-            missing = []
-            for first in range(0, len(asked), ROWS_PER_SLICE):
-                part = asked[first : first + ROWS_PER_SLICE]
-                for id_, row in zip(part, (yield from self.lookup(part)), strict=True):
-                    if row is None:
-                        missing.append(id_)
-                    else:
-                        take(row)
-                yield
-        # Look up the missing ids together, so that the whole result is true at one instant. Rows that were already
-        # found need no second lookup, because rows never change.
-        for row in filter(None, (yield from self.lookup(missing))):
-            take(row)
-
-    def refusals(self, ids: Sequence[str]) -> Slices[list[Refusal | None]]:
-        """Return the recorded refusal of each transfer id, or None if the id has none."""
-        tables = self._tables
-        found = dict[str, Refusal]()
-        dropped = -1  # This makes the loop run at least once.
-        while dropped < tables.transfers.dropped_blocks:
-            # More blocks may leave memory while the disk is being read. If any do, the loop searches again.
-            dropped = tables.transfers.dropped_blocks
-            found.update((id_, tables.failed_ids[id_]) for id_ in ids if id_ in tables.failed_ids)
-            older = yield from self._find_dropped([id_ for id_ in ids if id_ and id_ not in found])
-            found.update((id_, row.refusal) for id_, row in older.items() if isinstance(row, FailedId))
-        return list(map(found.get, ids))
-
-    def _find_dropped(self, ids: Sequence[str]) -> Slices[dict[str, LedgerRow | FailedId]]:
-        """Look the ids up among the transfers and refused ids that are no longer in memory."""
-        candidates = yield from self.sealed_among(ids)
-        return (yield from self._find_candidates(candidates)) if candidates else {}
-
-    def _find_candidates(self, candidates: list[str]) -> Slices[dict[str, LedgerRow | FailedId]]:
-        """Return the row or the refusal of each of these ids that exists, and that is older than all in memory."""
-        tables = self._tables
-        transfers = tables.transfers
-        # Read from disk the ids that are not in memory. Include prefetched ids, because the next command may discard
-        # them during this read.
-        unknown = []
-        for id_ in dict.fromkeys(candidates):
-            is_in_memory = id_ in transfers.rows or id_ in tables.failed_ids
-            if not is_in_memory or id_ in self._prefetched:
-                unknown.append(id_)
-        oldest_block = transfers.blocks[0]
-        sealed: dict[str, LedgerRow | FailedId] = {}
-        if self._kept:
-            sealed = {id_: self._kept[id_] for id_ in unknown if id_ in self._kept}
-            unknown = [id_ for id_ in unknown if id_ not in sealed]
-        if unknown:
-            sealed.update((yield from self._sealed.find(unknown)))
-        # The disk can be ahead of the ledger: a restarted node applies its log again, and has sealed some of the
-        # resulting rows before. It must not find those, or it would take a new transfer for a duplicate.
-        return {id_: found for id_, found in sealed.items() if _is_before(found, oldest_block)}
-
     # Queries by row number.
 
     def targeting(self, rows: Sequence[int], *, end: int = 0) -> Slices[Mapping[int, TargetTotals]]:
@@ -557,38 +464,11 @@ class RowHistory:
         first = query.first
         last = query.last
         while first < last:
-            base = self._tables.transfers.base
-            is_sealed = last <= base if query.newest_first else first < base
-            if query.newest_first:
-                begin = first if is_sealed else max(first, base)
-                end = last
-                last = begin
-            else:
-                begin = first
-                end = min(last, base) if is_sealed else last
-                first = end
+            begin, end, is_sealed = next_part(first, last, self._tables.transfers.base, query.newest_first)
+            first, last = (first, begin) if query.newest_first else (end, last)
             yield structs.replace(query, first=begin, last=end), is_sealed
 
     # Queries on the rows of one account.
-
-    def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
-        """Return the account's matching rows from disk and from memory, scanning at most `looked_at_max` rows."""
-        found: list[AccountRow] = []
-        looked_at = 0
-        next_row = None
-        for part, is_sealed in self._parts(query):
-            rest = structs.replace(part, limit=query.limit - len(found))
-            room = looked_at_max - looked_at
-            if is_sealed:
-                answer = yield from self._sealed.account_rows(account, rest, looked_at_max=room)
-            else:
-                answer = self._recent.account_rows(account, rest, looked_at_max=room)
-            found.extend(answer.rows)
-            looked_at = looked_at + answer.looked_at
-            next_row = answer.next_row
-            if next_row is not None:
-                break
-        return AccountRows(found, looked_at, next_row)
 
     def last_account_row(self, account: int, time: int) -> Slices[AccountRow | None]:
         """Return the account's last row at or before `time`, which may be an expiry, or None if there is none."""

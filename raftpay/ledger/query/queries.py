@@ -11,21 +11,30 @@ an account's id to the account's number, and a cursor for accounts has such a nu
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, get_args
+from typing import Any, Final, get_args
 
 from msgspec.structs import replace
 
 from raftpay.ledger.audit import AuditSubject, try_stored_subject
 from raftpay.ledger.change_feed import LedgerPosition
-from raftpay.ledger.days import date_of
 from raftpay.ledger.fields import decode_metadata
-from raftpay.ledger.flags import NOTE, PENDING, VOID
+from raftpay.ledger.flags import NOTE
 from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
 from raftpay.ledger.query.account_listing import AccountLister
-from raftpay.ledger.query.history import ROWS_PER_SLICE, RowHistory
+from raftpay.ledger.query.account_walk import account_rows
+from raftpay.ledger.query.history import RowHistory
 from raftpay.ledger.query.id_order import IdOrder
 from raftpay.ledger.query.receipts import stored_receipts
 from raftpay.ledger.query.report_queries import PartialSum, value_page
+from raftpay.ledger.query.row_finder import ROWS_PER_SLICE
+from raftpay.ledger.query.transfer_records import (
+    Keep,
+    TransferLookup,
+    listed_records,
+    lookup_record,
+    statuses_among,
+    transfer_record,
+)
 from raftpay.ledger.query.transfer_status import HoldState, TransferStatusReader, related_ids
 from raftpay.ledger.records import (
     QUERY_LIMIT_MAX,
@@ -39,7 +48,6 @@ from raftpay.ledger.records import (
     HoldsQuery,
     Page,
     PendingStatus,
-    SentRecord,
     TransactionRecord,
     TransferQuery,
     TransferRecord,
@@ -48,11 +56,10 @@ from raftpay.ledger.reports import PART_WORK_MAX, BalancesQuery, ValueQuery
 from raftpay.ledger.results import Receipt, Refusal
 from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.rules.permissions import prefix_of
-from raftpay.ledger.sealed_history import AccountRow, AccountRows, BalancedRow, RowQuery
+from raftpay.ledger.sealed_history import BalancedRow, Balances, RowQuery
 from raftpay.ledger.slices import Answer, LongWork, Slices
 from raftpay.ledger.system_rows import hold_id, is_successor, note_details
 from raftpay.ledger.tables.account_details import Details
-from raftpay.ledger.tables.holds import STATUS_NAMES
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.totals import trial_balance
 from raftpay.ledger.types import AUDIT_ACCOUNT, TIME_MAX
@@ -97,19 +104,6 @@ def read_cursor(cursor: str, kind: str, *, newest_first: bool) -> int | None:
 def write_cursor(kind: str, row: int | None, *, newest_first: bool) -> str:
     """Return the cursor that continues from `row`, or "" if `row` is None because there are no more pages."""
     return "" if row is None else f"{kind}{_order(newest_first=newest_first)}{row}"
-
-
-def check_account_query(query: AccountQuery) -> int | None:
-    """Raise ValueError for an invalid limit, direction or cursor. Return the cursor's row, or None if it is empty."""
-    check_limit(query.limit)
-    if query.direction not in _DIRECTIONS:
-        raise ValueError(f"direction: found {query.direction!r}, expected 'debit', 'credit' or '' for both")
-    return read_cursor(query.cursor, _HISTORY, newest_first=query.newest_first) if query.cursor else None
-
-
-def account_cursor(query: AccountQuery, row: int | None) -> str:
-    """Return the cursor with which a query about one account continues from `row`."""
-    return write_cursor(_HISTORY, row, newest_first=query.newest_first)
 
 
 def _order(*, newest_first: bool) -> str:
@@ -184,9 +178,11 @@ class Queries:
     def __init__(self, tables: LedgerTables, history: RowHistory) -> None:
         self._tables = tables
         self._history = history
+        self._sealed = history.sealed
         self._order = IdOrder(tables.accounts.ids)
         self._lister = AccountLister(tables.accounts, self._order, METADATA_PER_PAGE_MAX)
         self._status = TransferStatusReader(tables, history)
+        self._lookup = TransferLookup(tables, history, self._status)
 
     def account_details(self, ids: Sequence[str]) -> Slices[dict[int, Details]]:
         """Read what `lookup_accounts` needs from disk for these accounts."""
@@ -218,7 +214,7 @@ class Queries:
     def lookup_transfers(
         self,
         ids: Sequence[str],
-        keep: Callable[[TransferRecord], TransferRecord | None] = lambda record: record,
+        keep: Keep = lambda record: record,
         *,
         with_metadata: bool = True,
     ) -> Slices[list[TransferRecord | None]]:
@@ -227,19 +223,14 @@ class Queries:
         `keep` is called with each transfer as it is found, before its status is filled in. It returns the record to
         use, or None to hide the transfer, and may raise.
         """
-        found = dict[str, TransferRecord]()
-        rows = list[LedgerRow]()
+        return self._lookup.records(ids, keep, with_metadata)
 
-        def take(row: LedgerRow) -> None:
-            bare = replace(row, metadata="") if row.metadata else row
-            # Skip NOTE rows, because such an id belongs to a transaction and not to a transfer.
-            if row.flags != NOTE and (record := keep(self._lookup_record(row if with_metadata else bare))):
-                found[row.id] = record
-                rows.append(bare)
+    def try_payment(self, transfer_id: str) -> TransferRecord | None:
+        """Return what `lookup_transfers` would, if this is a posted transfer without refunds that needs no wait.
 
-        yield from self._history.visit(ids, take)
-        yield from self._status.complete(rows, found)
-        return list(map(found.get, ids))
+        Most lookups are of that kind, and this answers them in a third of the time. For any other id it returns None.
+        """
+        return self._lookup.try_payment(transfer_id)
 
     def open_holds(self, query: HoldsQuery, prefix: str = "") -> Slices[Page[TransferRecord]]:
         """Return a page of open holds. A hold that changes between two pages may appear on both."""
@@ -294,10 +285,10 @@ class Queries:
         for first, last in spans:
             yield
             *legs, note = yield from self._history.balanced_rows(first, last + 1)
-            records = {leg.ledger_row.id: self._lookup_record(leg.ledger_row) for leg in legs}
+            records = {leg.ledger_row.id: lookup_record(self._tables.accounts, leg.ledger_row) for leg in legs}
             # A successor row reserves the rest of a changed hold. The ledger added it, so the result omits it.
             sent = [leg.ledger_row for leg in legs if not is_successor(leg.ledger_row.flags)]
-            yield from self._status.complete(sent, records)
+            yield from self._lookup.complete(sent, records)
             if record := transaction_of(note.ledger_row, legs, [*records.values()], prefix):
                 found[record.id] = keep(replace(record, legs=[leg for leg in record.legs if not leg.is_successor]))
         return list(map(found.get, ids))
@@ -356,29 +347,10 @@ class Queries:
         return taken | (yield from self.failed_among([id_ for id_ in ids if id_ not in taken]))
 
     def account_transfers(self, query: AccountQuery) -> Slices[Page[TransferRecord]]:
-        answer, cursor = yield from self._account_rows(query, with_balances=False)
-        return Page((yield from self._records([row.ledger_row for row in answer.rows])), cursor)
+        return self._account_page(query, with_balances=False)
 
     def account_balances(self, query: AccountQuery) -> Slices[Page[BalanceRecord]]:
-        answer, cursor = yield from self._account_rows(query, with_balances=True)
-        return Page([_balance(row) for row in answer.rows], cursor)
-
-    def account_reply(self, query: AccountQuery, *, with_balances: bool) -> Slices[Page[object]]:
-        """Return a page of an account's transfers or balances, to be sent to a client.
-
-        Some items may already be encoded as msgpack (see RowQuery.names), so the caller must not inspect them.
-        """
-        answer, cursor = yield from self._account_rows(query, with_balances=with_balances, is_reply=True)
-        items = list[object](answer.rows)
-        # Convert the items that are still rows, rather than encoded records, and put each back in its place.
-        if unconverted := {place: row for place, row in enumerate(items) if type(row) is AccountRow}:
-            rows = unconverted.values()
-            records = (
-                map(_balance, rows) if with_balances else (yield from self._records([row.ledger_row for row in rows]))
-            )
-            for place, record in zip(unconverted, records, strict=True):
-                items[place] = record
-        return Page(items, cursor)
+        return self._account_page(query, with_balances=True)
 
     def balance_at(self, account_id: str, time: int) -> Slices[BalanceRecord | None]:
         """Return the balances that the account had at `time`, or None if the account did not exist then."""
@@ -386,7 +358,9 @@ class Queries:
         if account is None or time < self._tables.accounts.created_at[account]:
             return None
         row = yield from self._history.last_account_row(account, time)
-        return BalanceRecord(self._tables.accounts.created_at[account], 0, 0, 0, 0) if row is None else _balance(row)
+        if row is None:
+            return BalanceRecord(self._tables.accounts.created_at[account], 0, 0, 0, 0)
+        return _balance(row.ledger_row, row.balances)
 
     def query_transfers(self, query: TransferQuery, prefix: str = "") -> Slices[Page[TransferRecord]]:
         """Return a page of the transfers that match the query and touch an account that starts with `prefix`."""
@@ -515,38 +489,41 @@ class Queries:
             yield LongWork("trial balance")
         return (yield from trial_balance(self._tables.accounts, self._tables.transfers))
 
-    def _account_rows(
-        self, query: AccountQuery, *, with_balances: bool, is_reply: bool = False
-    ) -> Slices[tuple[AccountRows, str]]:
-        """Return the rows for one page of a query about an account, and the cursor of the next page.
-
-        With `is_reply`, rows may come back already encoded for the client (RowQuery.names).
-        """
-        cursor = check_account_query(query)
+    def _account_page(self, query: AccountQuery, *, with_balances: bool) -> Slices[Page[Any]]:  # Any: either record.
+        """Return a page of an account's transfers, or of its balances after each."""
+        check_limit(query.limit)
+        if query.direction not in _DIRECTIONS:
+            raise ValueError(f"direction: found {query.direction!r}, expected 'debit', 'credit' or '' for both")
         newest_first = query.newest_first
-        account = self._tables.accounts.rows.get(query.account_id)
+        cursor = read_cursor(query.cursor, _HISTORY, newest_first=newest_first) if query.cursor else None
+        tables = self._tables
+        account = tables.accounts.rows.get(query.account_id)
         if account is None:
-            return AccountRows((), 0, None), ""
-        first = yield from self._row_after(account, query.time_from - 1)
-        last = yield from self._row_after(account, query.time_to)
-        first, last = _resumed((first, last), cursor, newest_first=newest_first)
-        answer = yield from self._history.account_rows(
-            account,
-            RowQuery(
-                first,
-                last,
-                min(query.limit, ACCOUNT_ITEMS_PER_PAGE_MAX),
-                newest_first=newest_first,
-                code=query.code,
-                direction=query.direction,
-                time_from=query.time_from,
-                time_to=query.time_to,
-                with_balances=with_balances,
-                names=(self._tables.accounts.ids, self._tables.accounts.currencies) if is_reply else None,
-            ),
-            looked_at_max=ACCOUNT_ROWS_PER_PAGE_MAX,
+            return Page([])
+        first = tables.transfers.first_number
+        last = len(tables.transfers)
+        if query.time_from > 0:
+            first = yield from self._row_after(account, query.time_from - 1)
+        if query.time_to < TIME_MAX:
+            last = yield from self._row_after(account, query.time_to)
+        if cursor is not None:
+            first, last = _resumed((first, last), cursor, newest_first=newest_first)
+        wanted = RowQuery(
+            first,
+            last,
+            min(query.limit, ACCOUNT_ITEMS_PER_PAGE_MAX),
+            newest_first,
+            query.code,
+            direction=query.direction,
+            time_from=query.time_from,
+            time_to=query.time_to,
+            with_balances=with_balances,
         )
-        return answer, account_cursor(query, answer.next_row)
+        found = yield from account_rows(tables, self._sealed, account, wanted, ACCOUNT_ROWS_PER_PAGE_MAX)
+        items = (
+            [*map(_balance, found.rows, found.balances)] if with_balances else (yield from self._records(found.rows))
+        )
+        return Page(items, write_cursor(_HISTORY, found.next_row, newest_first=newest_first))
 
     def _row_after(self, account: int, time: int) -> Slices[int]:
         """Return 1 + the row number of the account's last transfer row at or before `time`."""
@@ -560,44 +537,14 @@ class Queries:
 
     def _records(self, rows: Sequence[LedgerRow]) -> Slices[list[TransferRecord]]:
         """Return the records of these rows, in which each row of a hold has that hold's current status."""
-        holds = [row for row in rows if row.flags & PENDING]
-        statuses = iter((yield from self._status.statuses(holds)) if holds else ())
-        return [self.record_of(row, STATUS_NAMES[next(statuses)] if row.flags & PENDING else "") for row in rows]
+        statuses, holds = statuses_among(rows)
+        if holds:
+            statuses.update(zip((hold.row for hold in holds), (yield from self._status.statuses(holds)), strict=True))
+        return listed_records(self._tables.accounts, rows, statuses)
 
-    def _lookup_record(self, row: LedgerRow) -> TransferRecord:
-        """Build a record without its status, which TransferStatusReader.complete fills in later.
-
-        `refunded` starts at 0 for a posted transfer, so that only the few refunded transfers need an update.
-        """
-        return self.record_of(row, "", None if row.flags & (PENDING | VOID) else 0)
-
-    def record_of(self, ledger_row: LedgerRow, status: PendingStatus, refunded: int | None = None) -> TransferRecord:
-        """Build a row's record. `status` is "" if the row is not a hold, or if its status is not reported here.
-
-        An audit row's metadata is left out. It has the row's structured subject, which `audit_subjects` returns.
-        """
-        accounts = self._tables.accounts
-        debit_account = accounts.ids[ledger_row.debit]
-        return SentRecord(
-            ledger_row.id,
-            debit_account,
-            accounts.ids[ledger_row.credit],
-            ledger_row.amount,
-            accounts.currencies[ledger_row.debit],
-            ledger_row.code,
-            ledger_row.reference,
-            ledger_row.flags,
-            ledger_row.target_id,
-            ledger_row.timeout_s,
-            ledger_row.timestamp,
-            status,
-            {} if debit_account == AUDIT_ACCOUNT else decode_metadata(ledger_row.metadata),
-            ledger_row.caller,
-            ledger_row.transaction_id,
-            date_of(ledger_row.value_date) if ledger_row.value_date else None,
-            ledger_row.hold_total,
-            refunded=refunded,
-        )
+    def record_of(self, ledger_row: LedgerRow, status: PendingStatus) -> TransferRecord:
+        """Build a row's record. `status` is "" if the row is not a hold, or if its status is not reported here."""
+        return transfer_record(self._tables.accounts, ledger_row, status, None)
 
 
 def transaction_of(
@@ -629,5 +576,5 @@ def transaction_of(
     )
 
 
-def _balance(row: AccountRow) -> BalanceRecord:
-    return BalanceRecord(row.ledger_row.timestamp, *row.balances, transfer_id=row.ledger_row.id)
+def _balance(row: LedgerRow, balances: Balances) -> BalanceRecord:
+    return BalanceRecord(row.timestamp, *balances, row.id)

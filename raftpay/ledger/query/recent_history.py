@@ -17,12 +17,11 @@ from typing import Final
 from raftpay import native
 from raftpay.ledger.flags import EXPIRY, NOTE
 from raftpay.ledger.row import LedgerRow, RowBlock, balance_change
-from raftpay.ledger.sealed_history import ANY_ACCOUNT, AccountRow, AccountRows, BalancedColumns, Balances, RowQuery
+from raftpay.ledger.sealed_history import ANY_ACCOUNT, AccountRow, BalancedColumns, Balances, RowQuery
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 
-# The placeholder for balances that the query does not want, or that a NOTE row does not have.
-_NOT_ASKED_FOR: Balances = (0, 0, 0, 0)
-_NO_ROWS: Final = AccountRows((), 0, None)
+# The placeholder for the balances that a NOTE row does not have.
+_NO_BALANCES: Balances = (0, 0, 0, 0)
 # Past balances are slow to compute, so each read of a range of rows caches the balances at its end. These constants
 # limit how many such cache entries are kept, how many accounts each has, and over how many rows an entry is reused.
 _CACHE_ENTRIES_MAX: Final = 4
@@ -103,7 +102,7 @@ class RecentHistory:
         balances: list[int] = []
         for row, (debit, credit, flags, amount, reserved) in enumerate(self._moves(first, last), first):
             if flags == NOTE:
-                balances += 2 * _NOT_ASKED_FOR
+                balances += 2 * _NO_BALANCES
                 continue
             pending, posted = balance_change(flags, amount, reserved) if flags else (0, amount)
             # `b` has one account's four balances: first those before the row (None if unknown), then those after it.
@@ -163,32 +162,6 @@ class RecentHistory:
             return self._tables.histories.balances_at(account, [bisect_left(rows, row)])[0]
         debits_pending, debits_posted, credits_pending, credits_posted = self._tables.accounts.balance_columns()
         return debits_pending[account], debits_posted[account], credits_pending[account], credits_posted[account]
-
-    def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> AccountRows:
-        """Return the account's rows that match the query, scanning at most `looked_at_max` of them."""
-        rows = self._tables.histories.rows[account]
-        if not rows or rows[-1] < query.first:
-            return _NO_ROWS
-        first_live = self._tables.histories.first_live(account)
-        span = range(bisect_left(rows, query.first, first_live), bisect_left(rows, query.last, first_live))
-        positions = span[::-1] if query.newest_first else span
-        # The matching rows are keyed by their position in the account's history.
-        found: dict[int, LedgerRow] = {}
-        looked_at = 0
-        side = query.direction
-        for block, offset in self._tables.transfers.places(map(rows.__getitem__, positions[:looked_at_max])):
-            if len(found) == query.limit:
-                break
-            is_of_side = not side or (block.debits[offset] == account) == (side == "debit")
-            if is_of_side and self._is_wanted(query, block, offset):
-                found[positions[looked_at]] = block.ledger_row(offset)
-            looked_at += 1
-        balances = [_NOT_ASKED_FOR] * len(found)
-        if query.with_balances:
-            # `balances_at` needs ascending positions. A step of -1 turns its result back to newest first.
-            balances = self._tables.histories.balances_at(account, sorted(found))[:: positions.step]
-        next_row = rows[positions[looked_at]] if looked_at < len(positions) else None
-        return AccountRows([*map(AccountRow, found.values(), balances)], looked_at, next_row)
 
     def last_account_row(self, account: int, *, time: int) -> AccountRow | None:
         """Return the account's last row in memory at or before `time`, with its balances, or None if there is none."""

@@ -3,7 +3,7 @@
 A refund is a reversal of a payment, and can be reversed in turn. Level 1 is the payment's refunds, level 2 is their
 reversals, and so on. The *reversed refunds* are level 2, minus level 3, plus level 4, and so on. For example, if 30 is
 refunded, 10 of that is reversed, and 4 of those 10 is reversed again, the reversed refunds are 6. history.py and
-transfer_status.py use this to find a transfer's net refund, which here is 24. Transfers are identified by their row
+transfer_records.py use this to find a transfer's net refund, which here is 24. Transfers are identified by their row
 numbers.
 """
 
@@ -21,16 +21,16 @@ _ROWS_PER_SLICE: Final = 256
 class RefundReader:
     """Computes how much of a transfer's refunds was itself reversed, for transfers that have left memory.
 
-    The result describes the ledger as it was when this reader was created. The work grows with the number of the
+    The result describes the ledger as it was before the row `end`. The work grows with the number of the
     transfer's reversals, so callers cache the result. tables/reversed_amounts.py covers the transfers in memory.
     """
 
-    def __init__(self, tables: LedgerTables, sealed: SealedHistory) -> None:
+    def __init__(self, tables: LedgerTables, sealed: SealedHistory, end: int) -> None:
         self._sealed = sealed
         self._currencies = tables.accounts.currencies
-        # The blocks of rows in memory and the row count are fixed now, because commands run while this reader yields.
+        # The blocks of rows in memory are fixed now, because commands run while this reader yields.
         self._blocks = tables.transfers.blocks[:]
-        self._end = len(tables.transfers)
+        self._end = end
 
     def reversed_refunds(self, row: int) -> Slices[int]:
         """Return how much of the refunds of the transfer in `row` has been reversed in turn."""
@@ -51,7 +51,7 @@ class RefundReader:
     def _reversals_of(self, targets: Sequence[int]) -> Slices[dict[int, int]]:
         """Return the amount of each reversal of the target rows, keyed by the reversal's row number."""
         amounts = dict[int, int]()
-        sealed_end = self._blocks[0].first
+        sealed_end = min(self._blocks[0].first, self._end)
         if old := [row for row in targets if row < sealed_end]:
             # `targeting` leaves out the rows that nothing on disk targets, so only the others are searched.
             for target in (yield from self._sealed.targeting(old, end=sealed_end)):

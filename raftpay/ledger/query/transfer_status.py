@@ -1,4 +1,4 @@
-"""Works out what has happened to a transfer since it was made: how much was captured or refunded, whether a hold is
+"""Works out what has happened to a transfer since it was made: how much of a hold was captured, whether a hold is
 still open, and which transfers belong to the same payment. queries.py calls this module.
 
 All of it is derived from the later rows that target the transfer, so it adds no cost to a payment.
@@ -18,9 +18,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from raftpay.ledger.flags import PENDING, VOID
+from raftpay.ledger.flags import PENDING
 from raftpay.ledger.query.history import RowHistory
-from raftpay.ledger.query.refund_reader import RefundReader
 from raftpay.ledger.records import PendingStatus, TransferRecord
 from raftpay.ledger.reports import RELATED_MAX
 from raftpay.ledger.row import LedgerRow, RowColumns
@@ -51,57 +50,11 @@ class HoldState(NamedTuple):
 
 
 class TransferStatusReader:
-    """Derives the current status of holds and the refunded amount of transfers from the ledger's rows."""
+    """Derives the current state of holds from the ledger's rows."""
 
     def __init__(self, tables: LedgerTables, history: RowHistory) -> None:
         self._tables = tables
         self._history = history
-
-    def complete(self, rows: Sequence[LedgerRow], records: dict[str, TransferRecord]) -> Slices[None]:
-        """Update each row's record with its hold state or its refunded amount, as they are when this generator starts.
-
-        `records` is keyed by transfer id and is updated in place.
-        """
-        transfers = self._tables.transfers
-        amounts = transfers.reversed_amounts
-        first_in_memory = transfers.firsts[0]
-        holds = list[LedgerRow]()
-        # The ids of the posted transfers that have left memory, by row number. Their refunds may have left it too.
-        old_ids = dict[int, str]()
-        for row in rows:
-            if row.flags & PENDING:
-                holds.append(row)
-            elif not row.flags & VOID:
-                # The refunded amount is net: if 30 was refunded and 10 of that was reversed in turn, it is 20.
-                # `reversed_refunds` has the 10. For rows that have left memory it is only a cache, and may lack it.
-                if refunded := amounts.in_memory(row.row) - amounts.reversed_refunds.get(row.row, 0):
-                    records[row.id] = replace(records[row.id], refunded=refunded)
-                if row.row < first_in_memory:
-                    old_ids[row.row] = row.id
-        # Read everything else that is needed from memory now, because commands may change it after the next yield.
-        uncached = [number for number in old_ids if number not in amounts.reversed_refunds]
-        reader = RefundReader(self._tables, self._history.sealed) if uncached else None
-        # This counter lets the cache reject an amount that has become outdated while it was read.
-        changes = amounts.reversed_refund_changes
-        # If this is set, `amounts` counts only the reversals in memory, and the older ones must be read from disk.
-        evicts_outcomes = self._tables.evicts_outcomes
-
-        if holds:
-            for id_, state in (yield from self._states(holds)).items():
-                records[id_] = state.applied_to(records[id_])
-        if old_ids and evicts_outcomes:
-            # Add the refunds that are only on disk.
-            sealed_refunds = yield from self._history.targeting(list(old_ids), end=first_in_memory)
-            for number, reversals in sealed_refunds.items():
-                record = records[old_ids[number]]
-                records[record.id] = replace(record, refunded=(record.refunded or 0) + reversals.amount)
-        # Subtract the reversed refunds that the cache did not have.
-        for number in uncached:
-            record = records[old_ids[number]]
-            if reader and record.refunded:
-                reversed_refunds = yield from reader.reversed_refunds(number)
-                amounts.cache_reversed_refunds(number, reversed_refunds, changes=changes)
-                records[record.id] = replace(record, refunded=record.refunded - reversed_refunds)
 
     def statuses(self, holds: Sequence[LedgerRow]) -> Slices[list[int]]:
         """Return the current status of the hold to which each row belongs, which is that of its newest row."""
@@ -119,7 +72,7 @@ class TransferStatusReader:
         final = dict(zip(on_disk, (yield from self._history.statuses([*on_disk.values()])), strict=True))
         return [final.get(hold_id(row.id), status) for row, status in zip(holds, statuses, strict=True)]
 
-    def _states(self, holds: Sequence[LedgerRow]) -> Slices[dict[str, HoldState]]:
+    def states(self, holds: Sequence[LedgerRow]) -> Slices[dict[str, HoldState]]:
         """Return the state of each hold by id, as it is when this generator starts.
 
         Open holds are read before the first yield. Ended holds can be read later, because they never change.

@@ -1,4 +1,4 @@
-# Reads from the kernel's page cache without waiting for the disk. Part of sealing.pyx and of paging.pyx.
+# Reads from the kernel's page cache without waiting for the disk. Part of sealing.pyx.
 
 cdef extern from *:
     """

@@ -16,7 +16,8 @@ so does a lookup of a few balances that needs the disk. An exception in a query 
 import asyncio
 import logging
 from collections import defaultdict, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -40,10 +41,12 @@ class PendingQuery:
     steps: Iterator[DiskJob | None]
     # Whether it may load more than LIGHT_ROWS_MAX rows. Any other query is called light.
     is_heavy: bool = False
-    # What it will read of an account's history, for `PageWait.add` to prefetch. None if there is nothing to prefetch.
-    wanted: object = None
+    # Starts a copy of the query, whose only use is to ask the disk for its pages early. None if that would not help.
+    rehearse: Callable[[], Iterator[object]] | None = None
     # Whether it looks up current balances.
     is_balance: bool = False
+    # The latest such copy, which has stopped at its wait. Its reads count as pending until it is dropped.
+    rehearsal: Iterator[object] | None = None
 
 
 # The longest pause that follows a slice which has overrun its time.
@@ -240,15 +243,11 @@ class QueryScheduler:
         return True
 
     def _share_page_wait(self, wait: PageWait, queue: deque[PendingQuery], end_s: float) -> None:
-        """Add the pages that the queue's later queries will need to the first query's wait, until `end_s`."""
+        """Ask the disk for the next pages of the queue's later queries during the first one's wait, until `end_s`."""
         for query in islice(queue, 1, _SHARING_MAX):
-            if self._now_s() >= end_s:
+            if not wait.has_room or self._now_s() >= end_s:
                 return
-            if query.wanted is None:
-                continue
-            may_need_more = wait.add(query.wanted)
-            if not may_need_more:
-                query.wanted = None
+            wait = _try_rehearse(query) or wait
 
     def _finish(self, queue: deque[PendingQuery]) -> None:
         """Remove the first query of `queue`, which has ended or stepped aside, and start the next one."""
@@ -296,6 +295,7 @@ class QueryScheduler:
 
     def _run_step(self, query: PendingQuery) -> object:
         """Run the next step of a query. Return what the step yields, or _DONE if the query has finished or failed."""
+        query.rehearsal = None
         try:
             return next(query.steps, _DONE)
         except Exception as error:  # noqa: BLE001  an error must fail only this query
@@ -315,6 +315,21 @@ class QueryScheduler:
             logger.error("query failed", exc_info=error)
         if call.is_open:
             call.refuse(UNAVAILABLE, f"{self._name} could not answer this query, ask another node: {reason}")
+
+
+def _try_rehearse(query: PendingQuery) -> PageWait | None:
+    """Run a copy of the query up to its first miss, which starts the disk's reads, and return the copy's wait."""
+    query.rehearsal = None
+    if query.rehearse is None:
+        return None
+    # The query meets the same error when it has its turn, and reports it then.
+    with suppress(Exception):
+        steps = query.rehearse()
+        if isinstance(wait := next(filter(None, steps), None), PageWait):
+            query.rehearsal = steps
+            return wait
+    query.rehearse = None
+    return None
 
 
 def _can_run_next_directly(queue: deque[PendingQuery], name: str) -> bool:

@@ -8,12 +8,12 @@ This module and what it imports must work without the server's libraries.
 
 from collections.abc import Callable
 from operator import attrgetter
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 
 from raftpay import protocol
-from raftpay.ledger import AccountQuery, ChangePage, Ledger
+from raftpay.ledger import ChangePage, Ledger
 from raftpay.ledger.slices import Slices
 from raftpay.money.units import units_in
 from raftpay.protocol import Operation, Operations
@@ -22,23 +22,8 @@ from raftpay.replica.losses import losses_of, with_skipped
 from raftpay.server.queries import query_replies
 from raftpay.server.queries.change_feed import changes_after, pre_encode
 from raftpay.server.queries.query_replies import LookupReply
-from raftpay.server.writes.account_scope import AccountsUsed
+from raftpay.server.writes.account_scope import AccountsUsed, is_visible_to
 from raftpay.wire.rpc import MESSAGE_BYTES_MAX
-
-
-class QuickReplies(Protocol):
-    """Answers the most common queries faster than the ledger does (history/quick_replies.py).
-
-    A method returns something that is encoded like the ledger's own answer, or None if the ledger must be asked.
-    """
-
-    def accounts(self, ids: list[str]) -> object: ...
-
-    def transfers(self, ids: list[str], prefix: str) -> Slices[object]: ...
-
-    def balance_at(self, account_id: str, time: int) -> Slices[object]: ...
-
-    def account_page(self, query: AccountQuery, *, with_balances: bool) -> Slices[object]: ...
 
 
 class QueryContext(Struct, frozen=True):
@@ -52,8 +37,6 @@ class QueryContext(Struct, frozen=True):
     name: str = ""
     prefix: str = ""
     reply_bytes_max: int = MESSAGE_BYTES_MAX
-    # The compiled fast path for common queries, or None if there is none.
-    quick: QuickReplies | None = None
 
 
 # A query function returns the reply, or a generator that computes the reply in short steps. It must have no side
@@ -91,34 +74,15 @@ def _lookup(ledger: Ledger, context: QueryContext, request: protocol.LookupReque
     return LookupReply(ledger, request.ids, context.prefix, context.reply_bytes_max)
 
 
-def _accounts(ledger: Ledger, context: QueryContext, request: protocol.LookupRequest) -> object:
-    """Look up accounts, by the compiled fast path if it exists and can answer, and otherwise in Python."""
-    return (context.quick and context.quick.accounts(request.ids)) or _lookup(ledger, context, request).accounts()
-
-
-def _transfers(ledger: Ledger, context: QueryContext, request: protocol.LookupRequest) -> Slices[object]:
-    quick_reply = context.quick and (yield from context.quick.transfers(request.ids, context.prefix))
-    return quick_reply or (yield from _lookup(ledger, context, request).transfers())
-
-
-def _balance_at(ledger: Ledger, context: QueryContext, request: protocol.BalanceAt) -> Slices[object]:
-    quick_reply = context.quick and (yield from context.quick.balance_at(request.account_id, request.time))
-    return quick_reply or (yield from ledger.queries.balance_at(request.account_id, request.time))
+def _transfers(ledger: Ledger, context: QueryContext, request: protocol.LookupRequest) -> object:
+    if len(request.ids) == 1 and (payment := ledger.queries.try_payment(request.ids[0])) is not None:
+        return [payment if not context.prefix or is_visible_to(payment, context.prefix) else None]
+    return _lookup(ledger, context, request).transfers()
 
 
 def _balance_with_currency(ledger: Ledger, context: QueryContext, request: protocol.BalanceAt) -> Slices[object]:
-    balance = yield from _balance_at(ledger, context, request)
+    balance = yield from ledger.queries.balance_at(request.account_id, request.time)
     return None if balance is None else (balance, ledger.queries.currency_of(request.account_id))
-
-
-def _account_page(*, with_balances: bool) -> QueryFunction:
-    def answer(ledger: Ledger, context: QueryContext, request: protocol.HistoryRequest) -> Slices[object]:
-        quick_reply = context.quick and (
-            yield from context.quick.account_page(request.query, with_balances=with_balances)
-        )
-        return quick_reply or (yield from ledger.queries.account_reply(request.query, with_balances=with_balances))
-
-    return answer
 
 
 def _page_rows(request: protocol.HistoryRequest) -> int:
@@ -140,7 +104,9 @@ _QUERIED_ACCOUNT = _accounts_in("query.account_id")
 
 QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any because they vary by operation.
     Operations.units: LedgerQuery(lambda ledger, *_: units_in(ledger.settings), NO_ACCOUNT),
-    Operations.lookup_accounts: LedgerQuery(_accounts, lambda request: request.ids, lambda request: len(request.ids)),
+    Operations.lookup_accounts: LedgerQuery(
+        lambda *args: _lookup(*args).accounts(), lambda request: request.ids, lambda request: len(request.ids)
+    ),
     Operations.lookup_transfers: LedgerQuery(_transfers, NO_ACCOUNT, lambda request: len(request.ids)),
     Operations.lookup_transactions: LedgerQuery(lambda *args: _lookup(*args).transactions(), NO_ACCOUNT),
     # Only a limited caller's name is passed. It then sees only the refusals of callers with the same prefix.
@@ -156,9 +122,15 @@ QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any 
         NO_ACCOUNT,
         lambda request: len(request.ids),
     ),
-    Operations.account_transfers: LedgerQuery(_account_page(with_balances=False), _QUERIED_ACCOUNT, _page_rows),
-    Operations.account_balances: LedgerQuery(_account_page(with_balances=True), _QUERIED_ACCOUNT, _page_rows),
-    Operations.balance_at: LedgerQuery(_balance_at, NAMED_ACCOUNT, lambda _: 1),
+    Operations.account_transfers: LedgerQuery(
+        lambda ledger, _, params: ledger.queries.account_transfers(params.query), _QUERIED_ACCOUNT, _page_rows
+    ),
+    Operations.account_balances: LedgerQuery(
+        lambda ledger, _, params: ledger.queries.account_balances(params.query), _QUERIED_ACCOUNT, _page_rows
+    ),
+    Operations.balance_at: LedgerQuery(
+        lambda ledger, _, params: ledger.queries.balance_at(params.account_id, params.time), NAMED_ACCOUNT, lambda _: 1
+    ),
     Operations.balance_with_currency: LedgerQuery(_balance_with_currency, NAMED_ACCOUNT, lambda _: 1),
     Operations.query_transfers: LedgerQuery(
         lambda ledger, context, params: ledger.queries.query_transfers(params.query, context.prefix), NO_ACCOUNT

@@ -25,8 +25,8 @@ from raftpay.errors import CursorLost, NotCommitted, TooLargeError
 from raftpay.ledger import AccountRecord, Ledger, Page, TransactionRecord, TransferRecord
 from raftpay.ledger.change_feed import LedgerPosition
 from raftpay.ledger.days import OFFSET_SETTING, Calendar, date_of
-from raftpay.ledger.query.history import ROWS_PER_SLICE
 from raftpay.ledger.query.report_queries import end_of_cursor
+from raftpay.ledger.query.row_finder import ROWS_PER_SLICE
 from raftpay.ledger.reports import PeriodLock, ValueQuery
 from raftpay.ledger.slices import Slices
 from raftpay.protocol import (

@@ -31,12 +31,10 @@ def restart(pair):
     return pair.archive.by_account
 
 
-@pytest.mark.parametrize("is_compiled", sorted({False, EagerArchive.is_compiled}))
-def test_answers_are_right_at_each_step_of_building_it(is_compiled, monkeypatch):
+def test_answers_are_right_at_each_step_of_building_it(monkeypatch):
     monkeypatch.setattr("raftpay.history.account_history._SEGMENTS_PER_SLICE", 2)
     monkeypatch.setattr("raftpay.history.account_history._ROWS_PER_SLICE", 3)
     pair = history(segments=13)
-    pair.archive.is_compiled = is_compiled
 
     while pair.archive.by_account.has_work:
         for _ in pair.archive.by_account.work():

@@ -7,6 +7,7 @@ from contextlib import closing
 from itertools import accumulate, islice
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 from uuid import UUID
 
 import numpy as np
@@ -16,11 +17,12 @@ from raftpay import native
 from raftpay.client import new_id
 from raftpay.errors import DiskFullError
 from raftpay.history.archive import Archive
-from raftpay.history.index import runs
+from raftpay.history.index import run_reader, runs
 from raftpay.history.index.keys import IndexEntries, KeyHasher, KeyKind, PackedKeys
 from raftpay.history.index.pages import PageDamagedError
 from raftpay.history.index.read_cache import ReadCache
-from raftpay.history.index.runs import IndexRun, RunHeader, merged_entries, merged_header, publish_run
+from raftpay.history.index.run_reader import IndexRun, KeySearch
+from raftpay.history.index.runs import RunHeader, merged_entries, merged_header, publish_run
 from raftpay.history.queries import SealedFiles
 from raftpay.ledger.slices import DiskJob, run_slices
 from raftpay.storage.atomic_files import read_whole
@@ -45,6 +47,16 @@ def written(disk, number, hashes, base=0):
 
 def reader(disk, name, head):
     return IndexRun(head, ReadCache(), lambda _: disk.open(name))
+
+
+def ordinals(index_run, hashes, among=range(2**62), count=2**62, *, is_sifted=True):
+    """What a search finds in the run under these fingerprints."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(run_reader, "fingerprint", lambda key, _: int.from_bytes(key))
+        keys = [one.to_bytes(8) for one in hashes]
+        search = KeySearch(SimpleNamespace(hasher=KeyHasher(1)), KeyKind.REFERENCE, keys, among, count)
+    search.likely = None if is_sifted else index_run
+    return [ordinal for _, ordinal in search.in_run(index_run)]
 
 
 @pytest.mark.parametrize("sizes", [(0, 0), (1, 0, 340), (341, 341, 1), (5000, 3, 9000, 700), (60_000, 60_000)])
@@ -72,8 +84,8 @@ def test_a_merged_run_leads_from_each_key_to_its_rows_in_order(sizes, monkeypatc
         among = range(*sorted(dice.randint(base - 5, head.end + 5) for _ in range(2)))
         for part in (among, range(base, head.end)):
             expected = [ordinal for ordinal in rows.get(one, []) if ordinal in part]
-            assert [*whole.ordinals(one, part)] == expected
-            assert [*whole.ordinals(one, part[::-1])] == expected[::-1]
+            assert ordinals(whole, [one], part) == expected
+            assert ordinals(whole, [one], part[::-1]) == expected[::-1]
 
 
 @pytest.mark.parametrize("size", [0, 1, 341, 342, 5000, 120_000])
@@ -89,15 +101,15 @@ def test_a_few_keys_are_found_on_any_page_unless_that_is_damaged(tmp_path, size)
     keys_ = [*frequent, 17, *sorted(hashes)[340::341], *sorted(hashes)[::341]]
     with closing(reader(disk, "index/0", head)) as whole:
         for asked in (*([one] for one in keys_), keys_[3:9]):
-            expected = [ordinal for one in asked for ordinal in rows.get(one, [])]
-            for count_max, is_sifted in ((2, True), (size, False)):
-                assert whole.few(array("Q", asked), count_max, is_sifted=is_sifted) == expected[: count_max + 1]
+            for count, is_sifted in ((2, True), (size, False)):
+                expected = [ordinal for one in asked for ordinal in rows.get(one, [])[:count]]
+                assert ordinals(whole, asked, count=count, is_sifted=is_sifted) == expected
     for page in (whole.layout.levels[0][0], whole.layout.levels[-1][0]) if size else ():
         with closing(disk.open("index/0")) as file, closing(reader(disk, "index/0", head)) as damaged:
             byte = file.pread(1, 4096 * page + 4000)
             file.pwrite(bytes([byte[0] ^ 1]), 4096 * page + 4000)
             with pytest.raises(PageDamagedError):
-                damaged.few(array("Q", [min(hashes)]), 2, is_sifted=True)
+                ordinals(damaged, [min(hashes)])
             file.pwrite(byte, 4096 * page + 4000)
 
 
@@ -401,9 +413,9 @@ def test_a_damaged_file_is_not_taken_for_a_missing_key(tmp_path, damage, is_sift
     disk.make_folder("index")
     head, path = written(disk, 0, hashes), tmp_path / "index/0"
     with closing(reader(disk, "index/0", head)) as whole:
-        assert whole.few(hashes, 2, is_sifted=is_sifted) == [head.base]
+        assert ordinals(whole, hashes, is_sifted=is_sifted) == [head.base]
     data = path.read_bytes()
     path.write_bytes(bytes(byte ^ 1 for byte in data) if damage == "flipped" else data[:4096])
 
     with closing(reader(disk, "index/0", head)) as damaged, pytest.raises(PageDamagedError):
-        damaged.few(hashes, 2, is_sifted=is_sifted)
+        ordinals(damaged, hashes, is_sifted=is_sifted)

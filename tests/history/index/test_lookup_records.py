@@ -10,7 +10,7 @@ import pytest
 
 from raftpay.history.chain import manifest_of
 from raftpay.history.column_loops import try_unhex_uuids
-from raftpay.history.columns import TRANSFERS, genesis, segment_of
+from raftpay.history.columns import genesis, segment_of
 from raftpay.history.index import lookup_records
 from raftpay.history.index.lookup_format import encode_lookup
 from raftpay.history.index.lookup_reader import open_lookup
@@ -31,6 +31,14 @@ def recorded_bytes(kind):
     return lzma.decompress(Path(__file__).with_name("columnar_files").joinpath(f"{kind}.xz").read_bytes())
 
 
+def rows_of(lookup, places):
+    return [*map(lookup.cells, places, lookup.records(places))]
+
+
+def places_of(lookup, account):
+    return [*map(lookup.place_of, range(*lookup.entries(account, 0, 2**62)))]
+
+
 @pytest.mark.parametrize("kind", range(4))
 def test_the_columnar_files_of_the_tests_are_those_of_a_release(kind):
     assert lookup_bytes(kind, encode_columnar) == recorded_bytes(kind)
@@ -44,15 +52,14 @@ def test_both_layouts_give_the_same_rows_and_the_same_directory(kind):
     )
 
     assert new.header.sections["long_texts"].size > 0 < new.header.records.texts_bytes
-    assert all(old.row(at).items() <= new.row(at).items() for at in range(len(old)))
-    for places in (range(len(old)), range(len(old))[::-1], [5], [299, 7], range(0, 300, 9), []):
-        assert new.texts(places, TRANSFERS.texts) == old.texts(places, TRANSFERS.texts)
-        assert new.lack_reference(places).tolist() == old.lack_reference(places).tolist()
+    for places in (range(len(old)), range(len(old))[::-1], range(5, 6), range(0), [299, 7]):
+        assert rows_of(new, places) == rows_of(old, places)
+        if isinstance(places, range):
+            assert new.lack_reference(places).tolist() == old.lack_reference(places).tolist()
     assert new.moved().tolist() == old.moved().tolist()
     for account in range(42):
-        entries = old.entries(account)
-        assert len(new.entries(account)) == len(entries)
-        assert not entries or new.entry_places(new.entries(account)[::-1]) == old.entry_places(entries[::-1])
+        assert places_of(new, account) == places_of(old, account)
+    assert sum(len(places_of(new, account)) for account in range(42)) > len(new)
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,5 @@
 """Checked pages: any part is read back, and none is believed in another place."""
 
-from contextlib import closing
 from random import Random
 
 import pytest
@@ -8,7 +7,6 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftpay.history.index.pages import CONTENT_BYTES, PAGE_BYTES, PageDamagedError, PagedContent, PagedFile
-from raftpay.storage.disk import RealDisk
 from raftpay_lab.sim.world.disk import SimDisk
 
 STEADY = settings(derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -42,20 +40,3 @@ def test_a_page_of_another_file_in_the_same_place_is_not_believed() -> None:
     assert file.read(4, 0) == b"ours"
     with pytest.raises(PageDamagedError, match=f"a/b: the page at byte {PAGE_BYTES} is corrupt"):
         file.read(PAGE_BYTES, CONTENT_BYTES)
-
-
-def test_pieces_of_a_real_file_are_read_back_unless_one_of_their_pages_is_corrupt(tmp_path):
-    dice = Random(1)
-    data = dice.randbytes(10 * CONTENT_BYTES)
-    spans = [(size, dice.randrange(len(data) - size)) for size in (0, 1, 8, 500, CONTENT_BYTES, 9000) * 5]
-    spans += [(2, 0), (2, CONTENT_BYTES - 1), (CONTENT_BYTES, CONTENT_BYTES), (1, len(data) - 1)]
-    with closing(RealDisk(tmp_path).create("pages")) as file:
-        file.pwrite(b"".join(PagedContent(data)), 0)
-        assert PagedFile(file).pieces(spans) == [data[offset : offset + size] for size, offset in spans]
-
-        file.pwrite(bytes([data[5 * CONTENT_BYTES] ^ 1]), 5 * PAGE_BYTES)
-
-        assert len(PagedFile(file).pieces([(9, 5 * CONTENT_BYTES - 9), (0, 5 * CONTENT_BYTES + 1)])) == 2
-        for span in ((10, 5 * CONTENT_BYTES - 9), (1, 6 * CONTENT_BYTES - 1), (1, len(data))):
-            with pytest.raises(PageDamagedError):
-                PagedFile(file).pieces([span])

@@ -2,6 +2,9 @@
 
 import asyncio
 from collections.abc import Iterator
+from functools import partial
+
+import pytest
 
 from raftpay.config import LimitsConfig
 from raftpay.ledger.slices import LongWork, PageWait, as_disk_job
@@ -164,26 +167,34 @@ async def test_bulk_senders_are_read_in_parts_and_only_a_few_per_loop_iteration(
     assert modest.is_read
 
 
-async def test_the_next_queries_of_a_connection_share_a_wait_for_pages_and_keep_their_order() -> None:
+@pytest.mark.parametrize(
+    ("has_room", "expected"),
+    [(True, ["cached", "wrong", "deep", "full", "deep", "full"]), (False, [])],
+)
+async def test_the_next_queries_of_a_connection_share_a_wait_for_pages_and_keep_their_order(has_room, expected) -> None:
     added = []
     queries, reader = QueryScheduler("n1", lambda job, then: then(), PaymentPriority(int)), Collected()
     # On a busy machine the slice could end before the queries are added.
     queries._now_s = float
 
-    def add(wanted: str) -> bool:
-        added.append(wanted)
-        return wanted == "deep"
+    def rehearse(name: str) -> Iterator[PageWait | None]:
+        added.append(name)
+        yield None
+        if name == "wrong":
+            raise ValueError(name)
+        if name != "cached":
+            yield PageWait(iter(()), has_room=name != "full")
 
     def answer(call: Call) -> Iterator[PageWait]:
         for _ in range(2 if call.message_id == 0 else 0):
-            yield PageWait(iter(()), add)
+            yield PageWait(iter(()), has_room=has_room)
         call.answer(None)
 
-    for number, wanted in enumerate(("first", "cached", None, "deep")):
+    for number, name in enumerate(("first", "cached", None, "wrong", "deep", "full", "too many")):
         call = RpcCall(reader, number)
         queries.update_counts(call, 1)
-        queries.add_counted(PendingQuery(call, answer(call), wanted=wanted))
-    await until(lambda: len(reader.responses) == 4)
+        queries.add_counted(PendingQuery(call, answer(call), rehearse=name and partial(rehearse, name)))
+    await until(lambda: len(reader.responses) == 7)
 
-    assert added == ["cached", "deep", "deep"]
-    assert [message.message_id for message in reader.messages()] == [0, 1, 2, 3]
+    assert added == expected
+    assert [message.message_id for message in reader.messages()] == [*range(7)]

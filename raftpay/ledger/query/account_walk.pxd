@@ -1,0 +1,24 @@
+cimport cython
+
+cdef long EXPIRY, NOTE
+cdef object AccountRows, bisect_left, replace
+
+@cython.final
+cdef class AccountWalk:
+    cdef readonly long account
+    # A client may send any integers as the code and the times.
+    cdef object _code, _time_from, _time_to
+    cdef str _direction
+    cdef long _room, _looked_at, _looked_at_max
+    cdef list _rows, balances
+    cdef bint is_full(self) noexcept
+    @cython.locals(flags=long)
+    cdef bint look_at(self, row) except -1
+    cdef void assume_match(self) noexcept
+    cdef result(self, next_row)
+
+@cython.locals(walk=AccountWalk, start=long, end=long, step=long, position=long, block_first=long, block_end=long)
+@cython.locals(number=long)
+cdef _recent_rows(tables, long account, query, long looked_at_max)
+cpdef tuple next_part(first, last, base, bint newest_first)
+cpdef joined_rows(earlier, later)

@@ -1,0 +1,118 @@
+"""Walks over the rows of one account, for a page of its history.
+
+`AccountWalk` decides which rows belong on the page, and where the page ends. The rows come from memory
+(`_recent_rows`) or from the segments on disk (history/row_reader.py).
+"""
+
+from bisect import bisect_left
+
+from msgspec.structs import replace
+
+from raftpay.ledger.flags import EXPIRY, NOTE
+from raftpay.ledger.row import LedgerRow
+from raftpay.ledger.sealed_history import AccountRows, Balances, RowQuery, SealedHistory
+from raftpay.ledger.slices import Slices
+from raftpay.ledger.tables.ledger_tables import LedgerTables
+
+
+class AccountWalk:
+    """Collects the rows that match a query, from at most `looked_at_max` of the account's rows."""
+
+    def __init__(self, account: int, query: RowQuery, looked_at_max: int) -> None:
+        self.account = account
+        self._code = query.code
+        self._direction = query.direction
+        self._time_from = query.time_from
+        self._time_to = query.time_to
+        self._room = query.limit
+        self._looked_at_max = looked_at_max
+        self._looked_at = 0
+        self._rows: list[LedgerRow] = []
+        # The source of the rows adds the balances after each, if the query wants them.
+        self.balances: list[Balances] = []
+
+    def is_full(self) -> bool:
+        return self._room <= 0 or self._looked_at >= self._looked_at_max
+
+    def look_at(self, row: LedgerRow) -> bool:
+        """Count the row as looked at. If it matches, add it to the page, and return True."""
+        self._looked_at += 1
+        flags = row.flags
+        if flags & (EXPIRY | NOTE) or not self._time_from <= row.timestamp <= self._time_to:
+            return False
+        if self._code is not None and self._code != row.code:
+            return False
+        if self._direction and (row.debit == self.account) != (self._direction == "debit"):
+            return False
+        self._room -= 1
+        self._rows.append(row)
+        return True
+
+    def assume_match(self) -> None:
+        """Count a row that has yet to be fetched from the disk, so that no more are fetched than the page can need."""
+        self._looked_at += 1
+        self._room -= 1
+
+    def result(self, next_row: int | None) -> AccountRows:
+        return AccountRows(self._rows, self.balances, self._looked_at, next_row)
+
+
+def account_rows(
+    tables: LedgerTables, sealed: SealedHistory, account: int, query: RowQuery, looked_at_max: int
+) -> Slices[AccountRows]:
+    """Return the account's matching rows from disk and from memory, scanning at most `looked_at_max` rows."""
+    found = AccountRows([], [], 0, None)
+    first = query.first
+    last = query.last
+    newest_first = query.newest_first
+    while first < last and found.next_row is None:
+        begin, end, is_sealed = next_part(first, last, tables.transfers.base, newest_first)
+        first, last = (first, begin) if newest_first else (end, last)
+        rest = replace(query, first=begin, last=end, limit=query.limit - len(found.rows))
+        room = looked_at_max - found.looked_at
+        if is_sealed:
+            part = yield from sealed.account_rows(account, rest, looked_at_max=room)
+        else:
+            part = _recent_rows(tables, account, rest, room)
+        found = joined_rows(found, part)
+    return found
+
+
+def next_part(first: int, last: int, base: int, newest_first: bool) -> tuple[int, int, bool]:
+    """Return the part of the rows [first, last) that comes first on one side of `base`, and whether it is on disk."""
+    if newest_first:
+        return (first, last, True) if last <= base else (max(first, base), last, False)
+    return (first, min(last, base), True) if first < base else (first, last, False)
+
+
+def joined_rows(earlier: AccountRows, later: AccountRows) -> AccountRows:
+    if not earlier.looked_at:
+        return later
+    looked_at = earlier.looked_at + later.looked_at
+    return AccountRows(earlier.rows + later.rows, earlier.balances + later.balances, looked_at, later.next_row)
+
+
+def _recent_rows(tables: LedgerTables, account: int, query: RowQuery, looked_at_max: int) -> AccountRows:
+    """Return the account's rows in memory that match the query. A *position* is an index into its history there."""
+    walk = AccountWalk(account, query, looked_at_max)
+    transfers = tables.transfers
+    numbers = tables.histories.rows[account]
+    start = bisect_left(numbers, max(query.first, transfers.base))
+    end = bisect_left(numbers, query.last)
+    step = -1 if query.newest_first else 1
+    position = end - 1 if step < 0 else start
+    positions = []
+    block_first = block_end = 0
+    while start <= position < end and not walk.is_full():
+        number = numbers[position]
+        if not block_first <= number < block_end:
+            block = transfers.block_of(number)
+            block_first = block.first
+            block_end = block.end
+        if walk.look_at(block.at(number - block_first, number)):
+            positions.append(position)
+        position += step
+    if query.with_balances:
+        # `balances_at` needs ascending positions.
+        walk.balances = tables.histories.balances_at(account, positions[::step])[::step]
+    return walk.result(numbers[position] if start <= position < end else None)
