@@ -84,7 +84,9 @@ def send_every_kind(client: Client, p: str) -> int:
         assert [outcome.result.wire_name for outcome in create(events)] == results
         repeated = [outcome.result.wire_name for outcome in create(events)]
         assert [result == "exists" for result in repeated] == [result == "created" for result in results]
+    end_s = time.monotonic() + DEADLINE_S
     while (hold := client.lookup_transfers([f"{p}brief"])[0]) and hold.pending_status == "pending":
+        assert time.monotonic() < end_s, "the hold does not expire"
         time.sleep(0.1)
     return reduce(or_, (transfer.flags for transfer, _ in sent), imported.flags)
 
