@@ -16,10 +16,14 @@ import sysconfig
 import tempfile
 import tomllib
 from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import redirect_stderr
+from io import StringIO
 from pathlib import Path
+from threading import Lock
 from types import SimpleNamespace
 from typing import Any
 
+from Cython.Compiler import Main, Options
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 from packaging.tags import sys_tags
 
@@ -29,9 +33,11 @@ FOLDER = Path("raftpay", "native")
 # Read before any thread starts: sysconfig hands out its table while it is still filling it.
 COMPILER, LINKER = sysconfig.get_config_vars("CC", "LDSHARED")
 HEADERS = Path(sysconfig.get_path("include"))
+# Cython has global state.
+_TRANSLATING = Lock()
 # Importing it would import raftpay.
 _SOURCES = runpy.run_path(str(Path(__file__).parent / FOLDER / "sources.py"))
-DIRECTIVES, SUFFIX, Sources = _SOURCES["DIRECTIVES"], _SOURCES["SUFFIX"], _SOURCES["Sources"]
+C_FLAGS, DIRECTIVES, SUFFIX, Sources = (_SOURCES[name] for name in ("C_FLAGS", "DIRECTIVES", "SUFFIX", "Sources"))
 
 
 class NativeBuildHook(BuildHookInterface[Any]):
@@ -77,12 +83,15 @@ def build(root: Path) -> list[Path]:
 def compile_modules(root: Path, sources: dict[Path, Path]) -> None:
     """Makes each of these extensions from its source. Raises OSError and CalledProcessError."""
     compiler = compiler_command()
-    print(f"Compiling with {compiler[0]}. This can take a minute or two.", file=sys.stderr)
+    progress = sys.stderr  # `translate` redirects it for a while.
+    print(f"Compiling with {compiler[0]}. This can take a minute or two.", file=progress)
+    # The .pyx files take longest. If they came last, the other cores would be idle meanwhile.
+    ordered = sorted(sources, key=lambda path: sources[path].suffix != ".pyx")
     with ThreadPoolExecutor(os.cpu_count()) as threads:
-        jobs = {threads.submit(compile_module, compiler, root, sources[path], path): path for path in sources}
+        jobs = {threads.submit(compile_module, compiler, root, sources[path], path): path for path in ordered}
         for count, job in enumerate(as_completed(jobs), 1):
             job.result()
-            print(f"[{count}/{len(jobs)}] Compiled {sources[jobs[job]].relative_to(root)}.", file=sys.stderr)
+            print(f"[{count}/{len(jobs)}] Compiled {sources[jobs[job]].relative_to(root)}.", file=progress)
 
 
 def compiler_command() -> list[str]:
@@ -181,19 +190,26 @@ def c_file_of(extension: Path) -> Path:
 
 
 def translate(root: Path, source: Path, target: Path) -> None:
-    """Translates one module to C. Raises CalledProcessError."""
+    """Translates one module to C. Raises CalledProcessError.
+
+    Cython runs in this process, because starting it takes longer than translating most modules.
+    """
     target.parent.mkdir(exist_ok=True)
-    options = ["-3", "--directive", DIRECTIVES, "--include-dir", str(root), "--output-file", str(target)]
-    command = [sys.executable, "-m", "cython", *options, str(source)]
-    subprocess.run(command, check=True, capture_output=True, text=True)
+    with _TRANSLATING, redirect_stderr(StringIO()) as messages:
+        result = Main.compile(
+            str(source),
+            compiler_directives=Options.parse_directive_list(DIRECTIVES),
+            language_level=3,
+            include_path=[str(root)],
+            output_file=str(target),
+        )
+    if result.num_errors:
+        raise subprocess.CalledProcessError(1, "cython", stderr=messages.getvalue())
 
 
 def compile_module(compiler: list[str], root: Path, source: Path, extension: Path) -> None:
     """Compiles one module, adding the CFLAGS of the environment. Raises OSError and CalledProcessError."""
-    # NDEBUG removes the asserts in Python's C headers, not ours. Debug information takes time, and would only refer
-    # to a C file that is deleted.
-    flags = ["-O3", "-g0", "-fPIC", "-DNDEBUG", "-I", str(HEADERS)]
-    flags += shlex.split(os.environ.get("CFLAGS", ""))
+    flags = [*C_FLAGS.split(), "-I", str(HEADERS), *shlex.split(os.environ.get("CFLAGS", ""))]
     extension.parent.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(dir=extension.parent) as folder:
         translated = c_file_of(extension)

@@ -64,6 +64,16 @@ def test_the_compiler_in_cc_is_called_with_its_arguments(tmp_path, monkeypatch, 
     assert warned.endswith("development: called with --mine")
 
 
+def test_an_error_of_cython_is_raised_with_its_message(tmp_path: Path) -> None:
+    source = tmp_path / "tiny.pyx"
+    source.write_text("cdef unknown x\n")
+
+    with pytest.raises(subprocess.CalledProcessError) as raised:
+        hatch_build.translate(tmp_path, source, tmp_path / "tiny.c")
+
+    assert "'unknown' is not a type identifier" in raised.value.stderr
+
+
 @pytest.mark.skipif(not (hatch_build.HEADERS / "Python.h").exists(), reason="needs Python's headers")
 def test_a_kept_translation_is_compiled_only_while_its_source_is_unchanged(tmp_path: Path) -> None:
     source = tmp_path / hatch_build.FOLDER / "tiny.pyx"

@@ -12,6 +12,9 @@ from zlib import crc32
 
 # Annotations are for mypy, and the .pxd files for Cython. Indexes and division keep their meaning.
 DIRECTIVES: Final = "annotation_typing=False,infer_types=True,auto_pickle=False,binding=False"
+# -O3 would take a quarter longer. Its gain comes from inlining the primitives, which the parameter does too. NDEBUG
+# removes the asserts in Python's C headers, not ours. Debug information would refer to a C file that is deleted.
+C_FLAGS: Final = "-O2 --param=max-inline-insns-single=200 -g0 -fPIC -DNDEBUG"
 SUFFIX: Final = EXTENSION_SUFFIXES[0]
 _INCLUDE: Final = re.compile(rb'\ninclude "(.+)"')
 _CIMPORT: Final = re.compile(rb"\nfrom (raftpay[\w.]*) cimport (\([^)]*\)|.*)")
@@ -56,7 +59,7 @@ class Sources:
             checksum, used = self._read[path]
             checksums.append(checksum)
             parts += [part for part in dict.fromkeys(used) if part not in parts]
-        return self.built / f"{source.stem}.{crc32(f'{name} {DIRECTIVES} {checksums}'.encode()):08x}{SUFFIX}"
+        return self.built / f"{source.stem}.{crc32(f'{name} {DIRECTIVES} {C_FLAGS} {checksums}'.encode()):08x}{SUFFIX}"
 
     def _used_by(self, path: Path, text: bytes) -> Iterator[Path]:
         """Yield the files that this text includes, and the .pxd files of raftpay that it cimports."""
