@@ -29,6 +29,7 @@ cdef class TransactionEvent:
 cdef class Events:
     cdef readonly Index count
     cdef int load(self, Index position, Event event) except -1
+    cdef int load_move(self, Index position, Event event) except -1
     cdef Bits flags_of(self, Index position)
 
 cdef class DecodedAccounts(Events):

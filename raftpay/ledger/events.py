@@ -111,6 +111,10 @@ class Events:
         """Fill in all that was sent."""
         raise NotImplementedError
 
+    def load_move(self, position: int, event: Event) -> None:
+        """Fill in at least a transfer's accounts, its amount, and what `TransferCommand.load_ids` does."""
+        self.load(position, event)
+
     def flags_of(self, position: int) -> int:
         raise NotImplementedError
 

@@ -25,19 +25,18 @@ cdef class RowCells:
     cdef array _debits, _credits, _amounts, _timestamps, _codes, _flags, _links, _target_amounts, _timeouts
     cdef array _value_dates, _hold_totals, _deadlines
     cdef list _texts, _numbers
-    cdef Index count(self) noexcept
-    cdef Index debit(self, Index place) except -1
-    cdef Index credit(self, Index place) except -1
-    cdef Bits flags(self, Index place)
-    cdef Index link(self, Index place)
-    cdef int read_move(self, Index place, Row row) except -1
+    cdef Index count(self) noexcept nogil
+    cdef Index debit(self, Index place) except -1 nogil
+    cdef Index credit(self, Index place) except -1 nogil
+    cdef Bits flags(self, Index place) except -1 nogil
+    cdef Index link(self, Index place) except? -1 nogil
+    cdef int read_move(self, Index place, Row row) except -1 nogil
     cdef int read(self, Index place, Row row) except -1
-    cdef int append(self, Row row) except -1
+    cdef int append(self, Row row) except -1 nogil
     @cython.locals(texts=TextColumn, numbers=array)
     cdef int roll_back(self) except -1
     @cython.locals(texts=TextColumn, numbers=array)
     cdef int reserve(self, Index count, Index id_bytes, Index reference_bytes, Index target_bytes) except -1
-    @cython.locals(texts=TextColumn, numbers=array)
-    cdef int prefetch_cells(self, Index place) except -1
-    cdef void prefetch_texts(self, Index place) noexcept
-    cdef void prefetch_outline(self, Index place) noexcept
+    cdef void prefetch_cells(self, Index place) noexcept nogil
+    cdef void prefetch_texts(self, Index place) noexcept nogil
+    cdef void prefetch_outline(self, Index place) noexcept nogil

@@ -162,10 +162,23 @@ class RowCells:
 
     def prefetch_cells(self, place: int) -> None:
         """Give the first of the two hints for `read`."""
-        for texts in self._texts:
-            texts.prefetch_end(place)
-        for numbers in self._numbers:
-            cells.prefetch(numbers, place)
+        self.prefetch_outline(place)
+        self._references.prefetch_end(place)
+        self._target_ids.prefetch_end(place)
+        self._callers.prefetch_end(place)
+        self._metadata.prefetch_end(place)
+        self._transaction_ids.prefetch_end(place)
+        cells.prefetch(self._debits, place)
+        cells.prefetch(self._credits, place)
+        cells.prefetch(self._amounts, place)
+        cells.prefetch(self._timestamps, place)
+        cells.prefetch(self._codes, place)
+        cells.prefetch(self._links, place)
+        cells.prefetch(self._target_amounts, place)
+        cells.prefetch(self._timeouts, place)
+        cells.prefetch(self._value_dates, place)
+        cells.prefetch(self._hold_totals, place)
+        cells.prefetch(self._deadlines, place)
 
     def prefetch_texts(self, place: int) -> None:
         self.ids.prefetch_text(place)

@@ -1,5 +1,8 @@
 # The primitives and containers in C. cells.py is their stand-in, and says what those mean that typed modules may use.
 # Whatever has a `Slice` or a pointer is only for hand-written Cython, and checks no index.
+#
+# Cython counts references around each call that is given an attribute, except in a `nogil` function. That is why the
+# short functions on the path of a transfer are declared so. They run with the GIL nevertheless.
 
 cimport cython
 from cpython.array cimport array
@@ -17,6 +20,7 @@ cdef extern from *:
     #endif
     /* Without the empty asm, GCC drops calls of functions that do nothing but prefetch. */
     #define cells_hint(place) do { __builtin_prefetch(place); __asm__ volatile(""); } while (0)
+    #define CELLS_FAILED ((__int128)1 << 126)
     #define CELLS_COLD static __attribute__((cold, noinline, unused))
 
     /* The head of an `array.array`, as cpython/array.pxd knows it. */
@@ -25,18 +29,26 @@ cdef extern from *:
     #define cells_set_size(column, count) (((cells_array *)(column))->size = (count))
     #define cells_items(column) (((cells_array *)(column))->items)
 
-    CELLS_COLD int cells_fail(PyObject *kind, const char *why) { PyErr_SetString(kind, why); return -1; }
-    #define CELLS_CHECK(is_right, kind, why) if (__builtin_expect(!(is_right), 0)) { cells_fail(kind, why); return -1; }
-    #define CELLS_CHECK_PLACE(column, place) \\
-        CELLS_CHECK((size_t)(place) < (size_t)cells_size(column), PyExc_IndexError, "array index out of range")
+    CELLS_COLD int cells_fail(PyObject *kind, const char *why) {
+        PyGILState_STATE state = PyGILState_Ensure();
+        PyErr_SetString(kind, why);
+        PyGILState_Release(state);
+        return -1;
+    }
+    #define CELLS_CHECK(is_right, kind, why, failed) \\
+        if (__builtin_expect(!(is_right), 0)) { cells_fail(kind, why); return failed; }
+    #define CELLS_CHECK_PLACE(column, place, failed) \\
+        CELLS_CHECK((size_t)(place) < (size_t)cells_size(column), PyExc_IndexError, "array index out of range", failed)
 
     /* Only the existing size grows by half, so a full batch fits exactly. */
     CELLS_COLD int cells_enlarge(cells_array *column, Py_ssize_t more, size_t width) {
         Py_ssize_t room = column->size + column->size / 2 + more;
+        PyGILState_STATE state = PyGILState_Ensure();
         char *items = PyMem_Realloc(column->items, room * width);
-        if (!items) return PyErr_NoMemory(), -1;
-        column->items = items, column->room = room;
-        return 0;
+        if (items) column->items = items, column->room = room;
+        else PyErr_NoMemory();
+        PyGILState_Release(state);
+        return items ? 0 : -1;
     }
     static inline int cells_reserve(void *thing, Py_ssize_t more, size_t width) {
         cells_array *column = thing;
@@ -44,27 +56,27 @@ cdef extern from *:
     }
 
     /* A push prefetches, because a row is written to more columns than the hardware prefetcher can follow. */
-    #define CELLS_OF(bits, type, wider) \\
+    #define CELLS_OF(bits, type, wider, failed) \\
         static inline wider cells_get##bits(void *column, long place) { \\
-            CELLS_CHECK_PLACE(column, place) \\
+            CELLS_CHECK_PLACE(column, place, failed) \\
             return ((type *)cells_items(column))[place]; \\
         } \\
         static inline int cells_put##bits(void *column, long place, __int128 value) { \\
-            CELLS_CHECK_PLACE(column, place) \\
-            CELLS_CHECK((type)value == value, PyExc_OverflowError, "the number does not fit in the array") \\
+            CELLS_CHECK_PLACE(column, place, -1) \\
+            CELLS_CHECK((type)value == value, PyExc_OverflowError, "the number does not fit in the array", -1) \\
             ((type *)cells_items(column))[place] = (type)value; \\
             return 0; \\
         } \\
         static inline int cells_push##bits(void *column, __int128 value) { \\
-            CELLS_CHECK((type)value == value, PyExc_OverflowError, "the number does not fit in the array") \\
+            CELLS_CHECK((type)value == value, PyExc_OverflowError, "the number does not fit in the array", -1) \\
             if (cells_reserve(column, 1, sizeof(type))) return -1; \\
             type *cell = (type *)cells_items(column) + cells_size(column)++; \\
             *cell = (type)value; \\
             __builtin_prefetch((char *)cell + 256); \\
             return 0; \\
         }
-    CELLS_OF(64, long long, __int128) CELLS_OF(32, unsigned int, long)
-    CELLS_OF(16, unsigned short, long) CELLS_OF(8, unsigned char, long)
+    CELLS_OF(64, long long, __int128, CELLS_FAILED) CELLS_OF(32, unsigned int, long, -1)
+    CELLS_OF(16, unsigned short, long, -1) CELLS_OF(8, unsigned char, long, -1)
 
     /* Ids are so short that calling the C library would take longer than the work. So these functions handle eight
        bytes at a time, and the last word may overlap the one before it. */
@@ -127,35 +139,37 @@ cdef extern from *:
     """
     # The type of every amount, sum and time. Inputs have 64 bits, so no sum and no product with 10^9 can overflow.
     ctypedef long long Number "__int128"
+    # No Number reaches this value. `except FAILED` is cheaper than `except? -1`, which must also ask the interpreter.
+    const Number FAILED "CELLS_FAILED"
 
     ctypedef struct Slice "cells_slice":
         const char *at
         Py_ssize_t size
 
-    Number get64 "cells_get64" (array column, long place) except? -1
-    int put64 "cells_put64" (array column, long place, Number value) except -1
-    int push64 "cells_push64" (array column, Number value) except -1
-    long get32 "cells_get32" (array column, long place) except -1
-    int put32 "cells_put32" (array column, long place, Number value) except -1
-    int push32 "cells_push32" (array column, Number value) except -1
-    long get16 "cells_get16" (array column, long place) except -1
-    int put16 "cells_put16" (array column, long place, Number value) except -1
-    int push16 "cells_push16" (array column, Number value) except -1
-    long get8 "cells_get8" (array column, long place) except -1
-    int put8 "cells_put8" (array column, long place, Number value) except -1
-    int push8 "cells_push8" (array column, Number value) except -1
-    long size "cells_size" (array column) noexcept
+    Number get64 "cells_get64" (array column, long place) except FAILED nogil
+    int put64 "cells_put64" (array column, long place, Number value) except -1 nogil
+    int push64 "cells_push64" (array column, Number value) except -1 nogil
+    long get32 "cells_get32" (array column, long place) except -1 nogil
+    int put32 "cells_put32" (array column, long place, Number value) except -1 nogil
+    int push32 "cells_push32" (array column, Number value) except -1 nogil
+    long get16 "cells_get16" (array column, long place) except -1 nogil
+    int put16 "cells_put16" (array column, long place, Number value) except -1 nogil
+    int push16 "cells_push16" (array column, Number value) except -1 nogil
+    long get8 "cells_get8" (array column, long place) except -1 nogil
+    int put8 "cells_put8" (array column, long place, Number value) except -1 nogil
+    int push8 "cells_push8" (array column, Number value) except -1 nogil
+    long size "cells_size" (array column) noexcept nogil
 
-    void set_size "cells_set_size" (array column, Py_ssize_t count) noexcept
-    int make_room "cells_reserve" (array column, Py_ssize_t more, size_t width) except -1
+    void set_size "cells_set_size" (array column, Py_ssize_t count) noexcept nogil
+    int make_room "cells_reserve" (array column, Py_ssize_t more, size_t width) except -1 nogil
     # Starts loading memory into the CPU cache. Waiting for memory is most of the cost of a large ledger.
-    void hint "cells_hint" (const void *place) noexcept
+    void hint "cells_hint" (const void *place) noexcept nogil
     # These two take no reference, because that would write to memory.
-    long size_at "cells_size" (PyObject *column) noexcept
-    char *items_at "cells_items" (PyObject *column) noexcept
+    long size_at "cells_size" (PyObject *column) noexcept nogil
+    char *items_at "cells_items" (PyObject *column) noexcept nogil
 
     # Returns the bytes of a string, which must be ASCII, without copying them.
-    Slice slice_of "cells_slice_of" (str text) noexcept
+    Slice slice_of "cells_slice_of" (str text) noexcept nogil
     unsigned long word_at "cells_word" (const char *at) noexcept nogil
     bint is_same "cells_is_same" (Slice one, Slice other) noexcept nogil
     void copy_bytes "cells_copy" (char *to, Slice text) noexcept nogil
@@ -163,9 +177,9 @@ cdef extern from *:
     bint are_printable "cells_is_printable" (Slice text) noexcept nogil
     unsigned long keyed_hash "cells_hash" (Slice text, unsigned long seed, unsigned long factor) noexcept nogil
 
-    bint is_ascii "PyUnicode_IS_ASCII" (str text) noexcept
-    char *bytes_in "PyByteArray_AS_STRING" (bytearray data) noexcept
-    Py_ssize_t room_in "Py_SIZE" (bytearray data) noexcept
+    bint is_ascii "PyUnicode_IS_ASCII" (str text) noexcept nogil
+    char *bytes_in "PyByteArray_AS_STRING" (bytearray data) noexcept nogil
+    Py_ssize_t room_in "Py_SIZE" (bytearray data) noexcept nogil
 
 # Both rank below Number, so Cython gives a mixed expression the type Number. Never mix these two: Bits is unsigned.
 ctypedef unsigned long Bits
@@ -182,7 +196,7 @@ cdef enum:
 cdef Bits SEED, FACTOR
 
 cpdef array checked(array column, str typecode)
-cpdef Index search(array ascending, long long wanted) except -2
+cpdef Index search(array ascending, long long wanted) except -2 nogil
 cdef str str_of(Slice text)
 cdef Py_ssize_t length_of(Slice text) noexcept nogil
 
@@ -199,26 +213,33 @@ cdef inline void *grow(array column, Index more) except NULL:
     return column.data.as_chars + count * column.ob_descr.itemsize
 
 
-cdef inline int shorten(array column, Index count) except -1:
+cdef inline int shorten(array column, Index count) except -1 nogil:
     assert 0 <= count <= size(column)
     set_size(column, size(column) - count)
     return 0
 
 
-cdef inline void prefetch(array column, Index place) noexcept:
+cdef inline void prefetch(array column, Index place) noexcept nogil:
     hint(column.data.as_chars + place * column.ob_descr.itemsize)
 
 
-cdef inline Bits hash_of(Slice text) noexcept:
+cdef inline Bits hash_of(Slice text) noexcept nogil:
     return keyed_hash(text, SEED, FACTOR)
 
 
-cdef inline Bits key_of(str text) noexcept:
+cdef inline Bits key_of(str text) noexcept nogil:
     return hash_of(slice_of(text)) if is_ascii(text) else 0
 
 
-cdef inline bint is_printable(str text) noexcept:
+cdef inline bint is_printable(str text) noexcept nogil:
     return is_ascii(text) and are_printable(slice_of(text))
+
+
+cdef inline bint starts_with(str text, str start) except -1:
+    if text is None or start is None or not (is_ascii(text) and is_ascii(start)):
+        return text.startswith(start)
+    cdef Slice whole = slice_of(text), wanted = slice_of(start)
+    return whole.size >= wanted.size and is_same(Slice(whole.at, wanted.size), wanted)
 
 
 @cython.final
@@ -232,29 +253,31 @@ cdef class TextColumn:
     cpdef int append(self, str text) except -1
     cpdef int roll_back(self) except -1
     cpdef str text(self, Index place)
-    cdef int _add_bytes(self, Slice text) except -1
+    cdef int _append_with_gil(self, str text) except -1 with gil
+    cdef int _enlarge(self, Py_ssize_t size_bytes) except -1 with gil
+    cdef int _add_bytes(self, Slice text) except -1 nogil
     cdef bint _are_equal(self, Py_ssize_t first, Py_ssize_t last) noexcept
 
-    cdef inline Py_ssize_t start(self, Py_ssize_t place) noexcept:
+    cdef inline Py_ssize_t start(self, Py_ssize_t place) noexcept nogil:
         return self._ends.data.as_longlongs[place - 1] if place else 0
 
-    cdef inline Py_ssize_t end(self, Py_ssize_t place) noexcept:
+    cdef inline Py_ssize_t end(self, Py_ssize_t place) noexcept nogil:
         return self._ends.data.as_longlongs[place]
 
-    cdef inline const char *at(self, Py_ssize_t place) noexcept:
+    cdef inline const char *at(self, Py_ssize_t place) noexcept nogil:
         return bytes_in(self._data) + self.start(place)
 
-    cdef inline Slice slice(self, Py_ssize_t place) noexcept:
+    cdef inline Slice slice(self, Py_ssize_t place) noexcept nogil:
         return Slice(self.at(place), self.end(place) - self.start(place))
 
-    cdef inline int add(self, Slice text) except -1:
+    cdef inline int add(self, Slice text) except -1 nogil:
         """Append a text, which may point into this same column."""
         if text.size:
             self._add_bytes(text)
         return push64(self._ends, self._size)
 
-    cdef inline int push(self, str text) except -1:
-        return self.add(slice_of(text)) if is_ascii(text) else self.append(text)
+    cdef inline int push(self, str text) except -1 nogil:
+        return self.add(slice_of(text)) if is_ascii(text) else self._append_with_gil(text)
 
     cdef inline str text_like(self, Index place, str likely):
         if 0 <= place < size(self._ends) and is_ascii(likely) and is_same(self.slice(place), slice_of(likely)):
@@ -267,11 +290,11 @@ cdef class TextColumn:
             return False
         return is_same(Slice(self.at(place), wanted.size), wanted)
 
-    cdef inline void prefetch_end(self, Index place) noexcept:
+    cdef inline void prefetch_end(self, Index place) noexcept nogil:
         hint(self._ends.data.as_longlongs + place - 1)
         hint(self._ends.data.as_longlongs + place)
 
-    cdef inline void prefetch_text(self, Index place) noexcept:
+    cdef inline void prefetch_text(self, Index place) noexcept nogil:
         if 0 <= place < size(self._ends):
             hint(self.at(place))
             hint(self.at(place + 1))
@@ -289,10 +312,10 @@ cdef class InternedTexts:
     cpdef int append(self, text) except -1
     cdef int32_t intern(self, text) except -1
 
-    cdef inline int32_t number(self, Py_ssize_t place) noexcept:
+    cdef inline int32_t number(self, Py_ssize_t place) noexcept nogil:
         return self._numbers.data.as_ints[place]
 
-    cdef inline Slice slice(self, Py_ssize_t place) noexcept:
+    cdef inline Slice slice(self, Py_ssize_t place) noexcept nogil:
         return self._encoded.slice(self.number(place))
 
     cdef inline str text(self, Index place):
@@ -301,7 +324,7 @@ cdef class InternedTexts:
             return <str>self._texts[0]
         return <str>self._texts[get32(self._numbers, place)]
 
-    cdef inline void prefetch(self, Index place) noexcept:
+    cdef inline void prefetch(self, Index place) noexcept nogil:
         if size(self._encoded._ends) > 1:
             hint(self._numbers.data.as_ints + place)
 
@@ -330,18 +353,18 @@ cdef class IdRows:
     cdef int _enlarge(self, Py_ssize_t number) except -1
     cdef void _place(self, Slot entry) noexcept
 
-    cdef inline Slot *slot(self, Bits place) noexcept:
+    cdef inline Slot *slot(self, Bits place) noexcept nogil:
         # The lowest bits of a key choose the shard. So adding ROW_SHARDS to it leads to that shard's next slot.
         cdef RowShard *shard = &self._shards[place & (ROW_SHARDS - 1)]
         return shard.slots + (place >> 6 & shard.mask)
 
-    cdef inline Index first_with(self, Bits key) noexcept:
+    cdef inline Index first_with(self, Bits key) noexcept nogil:
         cdef Bits place = key
         while self.slot(place).number and self.slot(place).key != key:
             place += ROW_SHARDS
         return self.slot(place).number - 1
 
-    cdef inline Index likely_row(self, Bits key, str id_) noexcept:
+    cdef inline Index likely_row(self, Bits key, str id_) noexcept nogil:
         return self.first_with(key)
 
     cdef inline int add(self, Bits key, str id_, Index row) except -1:
@@ -350,7 +373,7 @@ cdef class IdRows:
     cdef inline int discard(self, Bits key, str id_, Index row) except -1:
         return self.remove(key, row)
 
-    cdef inline void prefetch(self, Bits key) noexcept:
+    cdef inline void prefetch(self, Bits key) noexcept nogil:
         hint(self.slot(key))
         hint(self.slot(key) + 2)
 
@@ -364,16 +387,16 @@ cdef struct NameShard:
     uint32_t size, count
 
 
-cdef inline uint32_t tag_of(Bits key) noexcept:
+cdef inline uint32_t tag_of(Bits key) noexcept nogil:
     """Return the 32 bits that a slot keeps of a key. The multiplication spreads short keys too."""
     return <uint32_t>(key >> 8) * 0x9E3779B1U
 
 
-cdef inline NameSlot *home_in(NameShard *shard, uint32_t tag) noexcept:
+cdef inline NameSlot *home_in(NameShard *shard, uint32_t tag) noexcept nogil:
     return shard.slots + (<Bits>tag * shard.size >> 32)
 
 
-cdef inline NameSlot *following_in(NameShard *shard, NameSlot *slot) noexcept:
+cdef inline NameSlot *following_in(NameShard *shard, NameSlot *slot) noexcept nogil:
     return shard.slots if slot + 1 == shard.slots + shard.size else slot + 1
 
 
@@ -390,16 +413,16 @@ cdef class Names:
     cdef int _enlarge(self, Py_ssize_t number, uint32_t size) except -1
     cdef int32_t _find(self, id_) noexcept
 
-    cdef inline NameShard *_shard(self, Bits key) noexcept:
+    cdef inline NameShard *_shard(self, Bits key) noexcept nogil:
         return &self._shards[key & (NAME_SHARDS - 1)]
 
-    cdef inline NameSlot *slot(self, Bits key) noexcept:
+    cdef inline NameSlot *slot(self, Bits key) noexcept nogil:
         return home_in(self._shard(key), tag_of(key))
 
-    cdef inline void prefetch(self, Bits key) noexcept:
+    cdef inline void prefetch(self, Bits key) noexcept nogil:
         hint(self.slot(key))
 
-    cdef inline Index guess(self, Bits key) noexcept:
+    cdef inline Index guess(self, Bits key) noexcept nogil:
         cdef NameSlot *slot = self.slot(key)
         while slot.number and slot.tag != tag_of(key):
             slot = following_in(self._shard(key), slot)
@@ -441,11 +464,11 @@ cdef class NumberLists:
     cpdef Index pop(self, Index owner) except -1
     cdef Index _append_to_few(self, NumberList *own, Index number, Index floor) except -1
 
-    cdef inline NumberList *_list_of(self, Index owner) noexcept:
+    cdef inline NumberList *_list_of(self, Index owner) noexcept nogil:
         cdef int32_t place = self._places.data.as_ints[owner] if 0 <= owner < size(self._places) else 0
         return <NumberList *>self._lists.data.as_voidptr + place - 1 if place else NULL
 
-    cdef inline void prefetch(self, Index owner, int step) noexcept:
+    cdef inline void prefetch(self, Index owner, int step) noexcept nogil:
         if step == 0:
             hint(self._places.data.as_ints + owner)
             return
@@ -474,4 +497,4 @@ cdef class Packer:
     cpdef int put_none(self) except -1
     cpdef bytes take(self)
     cdef int put_slice(self, Slice text) except -1
-    cdef int _put_head(self, int kind, Bits number, int size_bytes) except -1
+    cdef int _put_negative(self, long long number) except -1

@@ -34,6 +34,7 @@ push64 = push32 = push16 = push8 = _push
 size: Callable[["array[int]"], int] = len
 # The containers here ignore keys, so any number will do.
 key_of: Callable[[str], int] = len
+starts_with: Callable[[str, str], bool] = str.startswith
 
 
 def checked(column: "array[int]", typecode: str) -> "array[int]":
@@ -338,7 +339,7 @@ class Packer:
         self._bytes += msgpack.encode([None] * count)[: -count or None]
 
     def put_number(self, number: int) -> None:
-        """Write a number from 0 to 2^64-1."""
+        """Write a number from -2^63 to 2^64-1."""
         self._bytes += msgpack.encode(number)
 
     def put_text(self, text: str) -> None:
@@ -355,3 +356,8 @@ class Packer:
         packed = bytes(self._bytes)
         self._bytes.clear()
         return packed
+
+
+def packed_rows(columns: tuple["array[int] | list[str]", ...], places: "array[int]") -> bytes:
+    """Return a msgpack array of the cells at each place. A column is a TextColumn or has the type "q", "i" or "H"."""
+    return b"".join(msgpack.encode([column[place] for column in columns]) for place in places)

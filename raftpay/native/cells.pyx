@@ -18,7 +18,7 @@ cdef extern from "<string.h>":
     void *memmem(const void *data, size_t size, const void *part, size_t part_size) noexcept nogil
 
 cdef extern from *:
-    Bits swapped "__builtin_bswap64" (Bits number) noexcept
+    Bits swapped "__builtin_bswap64" (Bits number) noexcept nogil
     str PyUnicode_New(Py_ssize_t size, int greatest)
     char *PyUnicode_DATA(str text)
 

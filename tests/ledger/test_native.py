@@ -35,9 +35,10 @@ from raftpay.ledger.command_codec import (
 from raftpay.ledger.fields import encode_metadata
 from raftpay.ledger.flags import HAS_METADATA
 from raftpay.ledger.row import joined_texts
+from raftpay.ledger.rules.permissions import is_in_prefix
 from raftpay.ledger.tables.holds import Deadlines
 from raftpay.ledger.types import COMMAND_VERSION
-from raftpay.native.cells import IdRows, NumberLists, Packer, selected
+from raftpay.native.cells import IdRows, NumberLists, Packer, packed_rows, selected
 from tests.ledger.both_ways import Run, compare
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.table_contents import contents
@@ -281,6 +282,20 @@ def test_values_of_any_size_are_packed_as_msgspec_packs_them() -> None:
                 (packer.put_text if isinstance(value, str) else packer.put_number)(value)
 
         assert packer.take() == msgspec.msgpack.encode(values)
+
+
+@pytest.mark.parametrize("typecode", ["q", "i", "H"])
+@pytest.mark.parametrize("place", [-1, 1])
+def test_a_cell_outside_its_column_is_not_packed(typecode: str, place: int) -> None:
+    with pytest.raises(IndexError):
+        packed_rows((array(typecode, [0]),), array("q", [place]))
+
+
+def test_a_prefix_of_any_length_is_compared_whole() -> None:
+    texts = ["abcdefghijklmnopqr"[:size] + end for size in range(19) for end in ("", "x", "é")]
+
+    for account_id, prefix in product(texts, texts):
+        assert is_in_prefix(account_id, prefix) == account_id.startswith(prefix)
 
 
 def test_the_table_of_ids_is_a_dict() -> None:

@@ -12,7 +12,7 @@ from raftpay.ledger.row import RowColumns, columns_of, joined_texts
 from raftpay.ledger.row_cells import RowCells
 from raftpay.ledger.snapshot.messages import PART_ROWS, RetainedHoldsPart, packed_message, read_ledger_snapshot
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.ledger.snapshot.writer import _packed_rows
+from raftpay.native.cells import packed_rows
 from tests.ledger.sealed_in_memory import SealedInMemory
 
 
@@ -32,7 +32,7 @@ def test_rows_are_packed_from_columns_as_msgspec_packs_them(count: int) -> None:
         columns.append(array(kind, cells) if kind else joined_texts([cells]))  # type: ignore[type-var,list-item]  # by kind
     places = array("q", [place for place in range(len(columns[0])) if count == 3 or dice.randrange(4)])
 
-    packed = _packed_rows(tuple(columns[:count]), places)
+    packed = packed_rows(tuple(columns[:count]), places)
 
     assert packed == b"".join(msgspec.msgpack.encode([cells[place] for cells in columns[:count]]) for place in places)
 

@@ -140,7 +140,7 @@ cdef class ParsedCommand(TransferCommand):
         event.flags = sent.flags
         return 0
 
-    cdef int load(self, Index position, Event event) except -1:
+    cdef int load_move(self, Index position, Event event) except -1:
         self.load_ids(position, event)
         cdef ParsedTransfer *sent = &self._transfers[position]
         if not sent.is_clean:
@@ -150,6 +150,13 @@ cdef class ParsedCommand(TransferCommand):
         if not try_overwrite(<PyObject *>event.credit_account, _slice(self._start, sent.credit_account)):
             event.credit_account = str_of(_slice(self._start, sent.credit_account))
         event.has_amount, event.amount = sent.amount != NO_AMOUNT, max(0, sent.amount)
+        return 0
+
+    cdef int load(self, Index position, Event event) except -1:
+        self.load_move(position, event)
+        cdef ParsedTransfer *sent = &self._transfers[position]
+        if not sent.is_clean:
+            return 0
         event.has_value_date, event.value_date = sent.value_date != 0, sent.value_date
         event.code, event.timeout_s, event.timestamp = sent.code, sent.timeout_s, sent.timestamp
         if not _try_load_texts(event, self._start, sent.currency, sent.reference, sent.metadata):

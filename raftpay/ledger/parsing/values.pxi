@@ -80,7 +80,7 @@ cdef inline Extent _read_text(Parser *parser) noexcept:
 
 cdef inline bint _is_id_or_empty(Parser *parser, Extent text) noexcept:
     """Return whether the text is printable ASCII, and no longer than an id."""
-    return text.size <= ID_LENGTH_MAX and are_printable(_slice(parser.payload, text))
+    return not text.size or (text.size <= ID_LENGTH_MAX and are_printable(_slice(parser.payload, text)))
 
 
 # The states of a check of UTF-8, which say how many bytes the current character lacks, or which byte began it. Each is

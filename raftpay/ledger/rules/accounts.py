@@ -70,9 +70,11 @@ class AccountOpener(EventCreator):
         return None
 
     def _is_currency(self, currency: str) -> bool:
-        if currency != self._valid_currency and is_currency(currency):
+        if currency != self._valid_currency:
+            if not is_currency(currency):
+                return False
             self._valid_currency = currency
-        return currency == self._valid_currency
+        return True
 
     def _is_too_old(self, event: Event) -> bool:
         """Return whether an imported account is not later than every existing one, or is in a closed period."""

@@ -1,5 +1,6 @@
 from raftpay.ledger.row_cells cimport Row
 from raftpay.ledger.tables.ledger_tables cimport LedgerTables
+from raftpay.native cimport cells
 from raftpay.native.cells cimport Bits, Index
 
 cdef Bits CLOSING, MAKER_ONLY, REVERSAL, VOID

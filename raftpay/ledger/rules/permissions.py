@@ -27,6 +27,7 @@ from raftpay.ledger.results import CreateTransferResult
 from raftpay.ledger.row_cells import Row
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.types import Access
+from raftpay.native import cells
 
 # A caller that is limited to an account prefix must not learn the state of other people's accounts. When it pays such
 # an account, each result on the left is replaced by the result on the right.
@@ -47,7 +48,7 @@ MASKED_RESULTS: Final[dict[int, CreateTransferResult]] = {
 
 def is_in_prefix(account_id: str, prefix: str) -> bool:
     """Return whether the account's id starts with the prefix. The audit log's accounts belong to no prefix."""
-    return account_id.startswith(prefix) and not account_id.startswith(SYSTEM_PREFIX)
+    return cells.starts_with(account_id, prefix) and not cells.starts_with(account_id, SYSTEM_PREFIX)
 
 
 def prefix_of(caller: str, access: Mapping[str, Access]) -> str:

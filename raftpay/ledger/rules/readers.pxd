@@ -24,6 +24,9 @@ cdef class EventReader:
     cdef int _load(self, Index position, Event event) except -1
     cdef int _look_up(self, Index count) except -1
 
+cdef class MoveReader(EventReader):
+    cdef int _load(self, Index position, Event event) except -1
+
 cdef class AccountReader(EventReader):
     cdef Names _names
     @cython.locals(event=Event)

@@ -1,3 +1,4 @@
+# cython: boundscheck=False, wraparound=False
 """Hands out the events of a command one by one, with their ids' keys and their accounts' numbers. It decides nothing.
 
 Applying a transfer mostly waits for memory. So a reader loads a few dozen events at a time, its *window*, and gives
@@ -25,6 +26,7 @@ class EventReader:
 
     def __init__(self) -> None:
         # The first items are the events at the positions [_first, _end). All items are used again and again.
+        # The list never shrinks, so no index into it needs a check.
         self._window: list[Event] = []
         self._first = self._end = 0
         self.source: Events = _NO_COMMAND
@@ -65,6 +67,13 @@ class EventReader:
 
     def _look_up(self, count: int) -> None:
         """Complete the first `count` events of the window, and give hints for them."""
+
+
+class MoveReader(EventReader):
+    """Reads only what `Events.load_move` fills in."""
+
+    def _load(self, position: int, event: Event) -> None:
+        self.source.load_move(position, event)
 
 
 class AccountReader(EventReader):

@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from itertools import compress
 from typing import Final, cast
 
-from msgspec import Raw, Struct, msgpack, structs
+from msgspec import Raw, Struct, structs
 
 from raftpay.ledger.row import FIRST_VERSION, LedgerRow, RowBlock, columns_of
 from raftpay.ledger.snapshot.account_files import AccountFileWriter, AccountLayout
@@ -64,7 +64,7 @@ from raftpay.ledger.tables.holds import PendingTable, place_of
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.reversed_amounts import entries_of
 from raftpay.ledger.types import CALLERS_VERSION, SETTINGS_VERSION, TABLE_FILES_VERSION
-from raftpay.native.cells import TextColumn
+from raftpay.native.cells import TextColumn, packed_rows
 
 # A view of the accounts is read for this many messages at a time.
 _PARTS_PER_READ: Final = 16
@@ -258,7 +258,7 @@ class LedgerSnapshot:
             while places:
                 batch = places[: PART_ROWS - count]
                 places = places[PART_ROWS - count :]
-                pieces.append(_packed_rows(columns, batch))
+                pieces.append(packed_rows(columns, batch))
                 count += len(batch)
                 if count == PART_ROWS:
                     yield _retained_holds_part(pieces, count)
@@ -316,12 +316,6 @@ def _values_in_parts(view: AccountsView, begin: int) -> Iterator[tuple[int, int,
         values = view.values(range(start, min(start + _PARTS_PER_READ * PART_ROWS, len(view))))
         for first, last in spans(len(values[0])):
             yield start + first, start + last, [pack_numbers(column[first:last]) for column in values]
-
-
-def _packed_rows(columns: tuple["array[int] | list[str]", ...], places: "array[int]") -> bytes:
-    """Encode the rows at these offsets. The bytes equal the concatenated msgpack of the corresponding LedgerRows."""
-    values = [[cells[place] for place in places] for cells in columns]
-    return b"".join(map(msgpack.encode, zip(*values, strict=True)))
 
 
 def _retained_holds_part(pieces: list[bytes], count: int) -> RetainedHoldsPart:

@@ -40,24 +40,23 @@ class _Group(NamedTuple):
 class AccountDetails:
     """Stores each account's reference and encoded first metadata, by account number. Any thread may read them."""
 
-    __slots__ = ("_files", "_groups", "_prefetched", "group_accounts")
+    __slots__ = ("_files", "_groups", "_last", "_prefetched", "group_accounts")
 
     def __init__(self, files: TableFiles | None = None, group_accounts: int = GROUP_ACCOUNTS) -> None:
         self._files = files
         self.group_accounts = group_accounts
         # The groups in files come first. The last group is in memory, and is never full.
-        self._groups: list[_Group | TableRef] = [_Group(TextColumn(), TextColumn())]
+        self._groups: list[_Group | TableRef] = []
+        self._begin_group()
         # The details that were read for the command that is being applied, by account number.
         self._prefetched: dict[int, Details] = {}
 
     def __len__(self) -> int:
         return (len(self._groups) - 1) * self.group_accounts + len(self._last.references)
 
-    @property
-    def _last(self) -> _Group:
-        group = self._groups[-1]
-        assert isinstance(group, _Group)
-        return group
+    def _begin_group(self) -> None:
+        self._last = _Group(TextColumn(), TextColumn())
+        self._groups.append(self._last)
 
     @property
     def has_files(self) -> bool:
@@ -171,7 +170,7 @@ class AccountDetails:
         group.references.append(reference)
         group.metadata.append(metadata)
         if len(group.references) == self.group_accounts:
-            self._groups.append(_Group(TextColumn(), TextColumn()))
+            self._begin_group()
 
     def extend(self, references: TextColumn, metadata: TextColumn) -> None:
         """Append the details of several accounts. Raises ValueError if the two columns differ in length."""
@@ -185,13 +184,16 @@ class AccountDetails:
             group.references.extend(references if is_whole else texts_between(references, first, last))
             group.metadata.extend(metadata if is_whole else texts_between(metadata, first, last))
             if len(group.references) == self.group_accounts:
-                self._groups.append(_Group(TextColumn(), TextColumn()))
+                self._begin_group()
             first = last
 
     def pop(self) -> None:
         """Remove the details of the newest account, whose linked chain has failed."""
         if not self._last.references:
             self._groups.pop()
+            group = self._groups[-1]
+            assert isinstance(group, _Group)
+            self._last = group
         self._last.references.pop()
         self._last.metadata.pop()
 

@@ -2,12 +2,12 @@ cimport cython
 from cpython.array cimport array
 from raftpay.ledger.events cimport Event
 from raftpay.native cimport cells
-from raftpay.native.cells cimport Bits, Index, InternedTexts, Names, Number, TextColumn
+from raftpay.native.cells cimport FAILED, Bits, Index, InternedTexts, Names, Number, TextColumn
 
 cdef Bits CLOSED, LIMITS, OPENED_CLOSED
+cdef Index LONG_ACCOUNTS
 
-# `put64` has checked that the result fits.
-cdef Index _add(array column, Index account, Number change)
+cdef Number _add(array column, Index account, Number change) except FAILED nogil
 
 # The fields are public so that `Accounts.__del__` can clear them. Nothing else may replace a column.
 cdef class AccountStore:
@@ -22,28 +22,27 @@ cdef class AccountStore:
     cdef array _saved_limits, _saved_guards, _saved_stamps, _saved_accounts
 
     @cython.final
-    cdef Number debits_pending_of(self, Index account)
+    cdef Number debits_pending_of(self, Index account) except FAILED nogil
     @cython.final
-    cdef Number debits_posted_of(self, Index account)
+    cdef Number debits_posted_of(self, Index account) except FAILED nogil
     @cython.final
-    cdef Number credits_pending_of(self, Index account)
+    cdef Number credits_pending_of(self, Index account) except FAILED nogil
     @cython.final
-    cdef Number credits_posted_of(self, Index account)
+    cdef Number credits_posted_of(self, Index account) except FAILED nogil
     @cython.final
-    cdef Number limit_of(self, Index account)
+    cdef Number limit_of(self, Index account) except FAILED nogil
     @cython.final
-    cdef int _save(self, Index account) except -1
-    cdef Number balance_of(self, Index account)
-    cdef Number debits_of(self, Index account)
-    cdef Number credits_of(self, Index account)
-    cdef Bits guards_of(self, Index account)
-    cdef Number created_at_of(self, Index account)
+    cdef int _save(self, Index account) except -1 nogil
+    cdef Number balance_of(self, Index account) except FAILED nogil
+    cdef Number debits_of(self, Index account) except FAILED nogil
+    cdef Number credits_of(self, Index account) except FAILED nogil
+    cdef Bits guards_of(self, Index account) except -1 nogil
+    cdef Number created_at_of(self, Index account) except FAILED nogil
     cdef str currency_of(self, Index account)
     cdef Index number_of(self, Bits key, str account_id) noexcept
-    cdef bint move(self, Index debit, Index credit, Number pending, Number posted) except -1
+    cdef bint move(self, Index debit, Index credit, Number pending, Number posted) except -1 nogil
     cdef int set_closed(self, Index account, bint is_closed) except -1
-    cdef int _append_saved(self, Index account) except -1
-    cdef void prefetch(self, Index debit, Index credit) noexcept
-    cdef int prefetch_saved(self, Index account) except -1
+    cdef int _append_saved(self, Index account) except -1 nogil
+    cdef void prefetch(self, Index debit, Index credit) noexcept nogil
+    cdef int prefetch_saved(self, Index account) except -1 nogil
     cdef int open(self, Event event, Number created_at, str caller, Index first_row) except -1
-    cpdef int _note_grown(self, Index before) except -1

@@ -209,7 +209,8 @@ class AccountStore:
         cells.push64(self.debits_posted, 0)
         cells.push64(self.credits_pending, 0)
         cells.push64(self.credits_posted, 0)
-        self._note_grown(number)
+        if number + 1 == LONG_ACCOUNTS:
+            self._note_grown(number)
 
     def roll_back(self) -> None:
         """Undo the last `open`, when a linked chain of accounts fails. The account cannot have any transfers yet."""

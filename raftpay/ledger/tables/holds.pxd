@@ -2,39 +2,39 @@ cimport cython
 from cpython.array cimport array
 from raftpay.ledger.row_cells cimport RowCells
 from raftpay.native cimport cells
-from raftpay.native.cells cimport Bits, Index, Number
+from raftpay.native.cells cimport FAILED, Bits, Index, Number
 
 cdef Bits PENDING, POST, VOID
 cdef Index _OPEN, _DEADLINES_AT_ONCE
 
 cpdef Index status_after(Bits flags) except -1
 @cython.locals(first_consecutive=Index)
-cpdef Index place_of(array slots, Index slot) except -2
+cpdef Index place_of(array slots, Index slot) except -2 nogil
 
 @cython.locals(other_at=Index)
-cdef bint _is_earlier(Index at, Index slot, array heap, Index place) except -1
-cdef int _copy_entry(array heap, Index source, Index destination) except -1
+cdef bint _is_earlier(Index at, Index slot, array heap, Index place) except -1 nogil
+cdef int _copy_entry(array heap, Index source, Index destination) except -1 nogil
 
 # `add` checks that a deadline fits in 64 bits. After that it is only compared, so it is an Index.
 @cython.final
 cdef class Deadlines:
     cdef array _statuses, _slots, _heap
     cdef Index _unvisited
-    cpdef int add(self, Number at, Index slot) except -1
+    cpdef int add(self, Number at, Index slot) except -1 nogil
     cpdef int roll_back(self, Index slot) except -1
     cdef Index first_due(self, Number time) except -2
     @cython.locals(place=Index)
     cpdef list due(self, Number time, Index start, Index end)
-    cdef bint _has_open(self) except -1
-    cdef bint _is_open(self, Index place) except -1
-    cdef int _remove(self, Index place) except -1
-    cdef Index _risen(self, Index gap, Index at, Index slot) except -1
-    @cython.locals(below=Index)
-    cdef Index _sunk(self, Index gap, Index at, Index slot) except -1
-    cdef int _put(self, Index place, Index at, Index slot) except -1
-    cdef Index _count(self) noexcept
-    cdef Index _at(self, Index place)
-    cdef Index _slot(self, Index place)
+    cdef bint _has_open(self) except -1 nogil
+    cdef bint _is_open(self, Index place) except -1 nogil
+    cdef int _remove(self, Index place) except -1 nogil
+    cdef Index _risen(self, Index gap, Index at, Index slot) except -1 nogil
+    @cython.locals(below=Index, count=Index)
+    cdef Index _sunk(self, Index gap, Index at, Index slot) except -1 nogil
+    cdef int _put(self, Index place, Index at, Index slot) except -1 nogil
+    cdef Index _count(self) noexcept nogil
+    cdef Number _at(self, Index place) except FAILED nogil
+    cdef Number _slot(self, Index place) except FAILED nogil
 
 @cython.final
 cdef class PendingTable:
@@ -42,15 +42,15 @@ cdef class PendingTable:
     cdef readonly dict prefetched, empty_holds
     cdef readonly Deadlines deadlines
     cdef readonly Index open_count
-    cdef Index _next_slot(self)
-    cdef Index open(self, Number expires_at)
+    cdef Index _next_slot(self) except? -1 nogil
+    cdef Index open(self, Number expires_at) except? -1 nogil
     cdef int roll_back_open(self, Index slot, Number expires_at) except -1
     cdef int end(self, Index slot, Bits flags) except -1
     cdef int roll_back_end(self, Index slot) except -1
     cpdef Index status(self, Index slot) except -1
     cpdef try_status(self, Index slot)
-    cpdef bint is_open(self, Index slot) except -1
-    cdef int prefetch(self, Index slot) except -1
+    cpdef bint is_open(self, Index slot) except -1 nogil
+    cdef int prefetch(self, Index slot) except -1 nogil
 
 @cython.final
 cdef class RetainedPart:

@@ -161,22 +161,21 @@ class Deadlines:
 
     def _risen(self, gap: int, at: int, slot: int) -> int:
         """Move the gap up past the entries that are later than the given one, and return where it ends."""
-        heap = self._heap
-        while gap and _is_earlier(at, slot, heap, (gap - 1) // 2):
-            _copy_entry(heap, (gap - 1) // 2, gap)
+        while gap and _is_earlier(at, slot, self._heap, (gap - 1) // 2):
+            _copy_entry(self._heap, (gap - 1) // 2, gap)
             gap = (gap - 1) // 2
         return gap
 
     def _sunk(self, gap: int, at: int, slot: int) -> int:
         """Move the gap down past the entries that are earlier than the given one, and return where it ends."""
-        heap, count = self._heap, self._count()
+        count = self._count()
         while 2 * gap + 1 < count:
             below = 2 * gap + 1
             if below + 1 < count:
-                below += _is_earlier(cells.get64(heap, 2 * below + 2), cells.get64(heap, 2 * below + 3), heap, below)
-            if _is_earlier(at, slot, heap, below):
+                below += _is_earlier(self._at(below + 1), self._slot(below + 1), self._heap, below)
+            if _is_earlier(at, slot, self._heap, below):
                 break
-            _copy_entry(heap, below, gap)
+            _copy_entry(self._heap, below, gap)
             gap = below
         return gap
 

@@ -22,7 +22,7 @@ cdef class RowStore:
     cdef public Number last_timestamp, last_expiry_at
     cdef public bint is_out_of_order
     cdef list _cells
-    cdef RowCells open_cells
+    cdef RowCells open_cells, _recent_cells
     cdef array _firsts, _pending_rows
     cdef Index oldest_row
     cdef Index end_row(self) noexcept

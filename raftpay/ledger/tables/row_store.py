@@ -122,6 +122,8 @@ class RowStore:
         # These repeat `firsts` in forms that compiled code reads faster.
         self.oldest_row = self.firsts[0]
         self._firsts = array("q", self.firsts)
+        # `cells_of` tries these first, because one row is asked for several times in succession.
+        self._recent_cells = self.open_cells
 
     def take_first_block(self) -> RowBlock:
         """Remove and return the oldest block of rows. The caller must remove those rows from the id indexes."""
@@ -252,7 +254,9 @@ class RowStore:
             return self.open_cells
         if row < self.oldest_row:
             return self.retained.part_of_row(row).row_cells
-        return self._cells[cells.search(self._firsts, row)]
+        if not 0 <= row - self._recent_cells.first < self._recent_cells.count():
+            self._recent_cells = self._cells[cells.search(self._firsts, row)]
+        return self._recent_cells
 
     def place_in(self, columns: RowCells, row: int) -> int:
         """Return the row's place in `columns`, which are `cells_of(row)`."""

@@ -14,7 +14,7 @@ cpdef array checked(array column, str typecode):
     return column
 
 
-cpdef Index search(array ascending, long long wanted) except -2:
+cpdef Index search(array ascending, long long wanted) except -2 nogil:
     assert ascending.ob_descr.itemsize == 8
     cdef const int64 *numbers = ascending.data.as_longlongs
     cdef Py_ssize_t low = 0, half, count = size(ascending), guess

@@ -76,12 +76,18 @@ cdef class TextColumn:
             PyByteArray_Resize(self._data, self._size + self._size // 4 + size_bytes)
         return reserve(self._ends, count)
 
-    cdef int _add_bytes(self, Slice text) except -1:
+    cdef int _enlarge(self, Py_ssize_t size_bytes) except -1 with gil:
+        return self.reserve(0, size_bytes)
+
+    cdef int _append_with_gil(self, str text) except -1 with gil:
+        return self.append(text)
+
+    cdef int _add_bytes(self, Slice text) except -1 nogil:
         """Append a text's bytes. This is separate from `add`, so that the many empty texts cost no call."""
         cdef size_t offset
         if self._size + text.size > room_in(self._data):
             offset = <size_t>text.at - <size_t>bytes_in(self._data)
-            self.reserve(0, text.size)
+            self._enlarge(text.size)
             if offset < <size_t>self._size:
                 text.at = bytes_in(self._data) + offset
         copy_bytes(bytes_in(self._data) + self._size, text)

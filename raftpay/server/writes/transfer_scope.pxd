@@ -3,7 +3,7 @@ from raftpay.ledger cimport system_rows
 from raftpay.ledger.events cimport Event, TransactionEvent, TransferCommand
 from raftpay.ledger.row_cells cimport Row
 from raftpay.ledger.rules cimport permissions
-from raftpay.ledger.rules.readers cimport EventReader, TransferReader
+from raftpay.ledger.rules.readers cimport EventReader, MoveReader, TransferReader
 from raftpay.ledger.tables.ledger_tables cimport LedgerTables
 from raftpay.native cimport cells
 from raftpay.native.cells cimport Bits, Index, Number
@@ -34,6 +34,7 @@ cdef class TransferScope:
     cpdef str debit_violation(self, str account_id)
     cpdef str credit_violation(self, str account_id)
     cdef Index _number_of(self, str account_id) noexcept
+    @cython.locals(reader=EventReader)
     cpdef list doubtful_positions(self, TransferCommand command)
     @cython.locals(target=Row)
     cdef bint _passes(self, Event event, Row row) except -1

@@ -32,7 +32,7 @@ from raftpay.ledger.flags import (
 from raftpay.ledger.internal_accounts import FILE_HASH_LENGTH, FILES_ACCOUNT, MARK_PREFIX, RUNS_ACCOUNT
 from raftpay.ledger.row_cells import Row
 from raftpay.ledger.rules import permissions
-from raftpay.ledger.rules.readers import EventReader, TransferReader
+from raftpay.ledger.rules.readers import EventReader, MoveReader, TransferReader
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.native import cells
 
@@ -66,7 +66,7 @@ def describe_foreign_account(operation_name: str, account_id: str) -> str:
 
 def request_violation(command: TransferCommand, prefix: str) -> str:
     """Return why a caller limited to `prefix` may not send this request, whatever the ledger's state."""
-    reader = EventReader()
+    reader = MoveReader()
     reader.begin(command)
     if not command.transaction_count:
         return _transfers_violation(reader, 0, command.count, prefix, "create_transfers")
@@ -140,7 +140,7 @@ def _may_be_reserved(id_: str) -> bool:
 
 
 def _iso_account_of(id_: str) -> str | None:
-    match = ISO_MESSAGE_ID.fullmatch(id_) if id_.startswith("iso:") else None
+    match = ISO_MESSAGE_ID.fullmatch(id_) if cells.starts_with(id_, "iso:") else None
     return None if match is None else match["account"]
 
 
@@ -250,7 +250,7 @@ class TransferScope:
                 return None
         are_undone = _positions_undone_by_others(command)
         # That reader's hints pay only for targets.
-        reader = TransferReader(self._tables) if command.target_bytes else EventReader()
+        reader = TransferReader(self._tables) if command.target_bytes else MoveReader()
         reader.begin(command)
         row = Row()
         doubtful = []
