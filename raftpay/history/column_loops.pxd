@@ -1,17 +1,18 @@
 cimport cython
 from libc.stdint cimport uint8_t, uint16_t, uint32_t
 
+from raftpay.ledger cimport row_arithmetic
 from raftpay.native cimport c_loops as loops
 from raftpay.native.c_loops cimport Index, Word
 
-cdef Word MASK, _EACH_BYTE, _EVEN_BYTES, EXPIRY, PENDING, POST, VOID
+cdef Word MASK, _EACH_BYTE, _EVEN_BYTES
 cdef Index _BLOCK, _MINIBLOCKS, _MINIBLOCK, _UUID_LENGTH
 cdef uint8_t _DASH
 
 @cython.locals(mask=Index, end=Index, digit=Index, key=Word)
 cpdef void sort_by_digit(const Word[::1] keys, Word[::1] result, Index shift, uint32_t[::1] starts) except * nogil
 
-@cython.locals(bits=Word, pending=Word, posted=Word, first=Index, changed=Index)
+@cython.locals(pending=Word, posted=Word, first=Index, changed=Index)
 cpdef void add_up_balances(
     const uint32_t[::1] owners,
     const uint16_t[::1] flags,

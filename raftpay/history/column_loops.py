@@ -7,7 +7,7 @@ caller allocates every result. Each index is checked, so a corrupt column raises
 
 from typing import Final
 
-from raftpay.ledger.flags import EXPIRY, PENDING, POST, VOID
+from raftpay.ledger import row_arithmetic
 from raftpay.native import loops
 from raftpay.native.loops import MASK, Cells
 
@@ -45,11 +45,8 @@ def add_up_balances(owners: Cells, flags: Cells, amounts: Cells, balances: Cells
     try:
         rows = len(flags)
         for row in range(rows):
-            bits = flags[row]
-            pending = amounts[row] if bits & PENDING else 0
-            if bits & (POST | VOID | EXPIRY):
-                pending -= amounts[rows + row]
-            posted = 0 if bits & (PENDING | VOID | EXPIRY) else amounts[row]
+            pending = row_arithmetic.pending_change(flags[row], amounts[row], amounts[rows + row])
+            posted = row_arithmetic.posted_change(flags[row], amounts[row])
             for side in range(2):
                 first = 4 * owners[2 * row + side]
                 changed = first + 2 * side
