@@ -15,6 +15,8 @@ PURE = {
     *("Py_SIZE", "count", "current_thread", "main_thread", "sizeof"),
     *("CreateAccountResult", "CreateTransferResult", "_block_of", "balance_columns", "columns_of", "is_open", "status"),
     *("_conflicts_with", "_term_at", "covers", "mutable_columns", "term_at"),
+    *("_next_slot", "credits_of", "credits_posted_of", "debits_of", "debits_posted_of", "get64", "limit_of", "link"),
+    *("_fits", "size"),
 }
 REPLAY = """
 from tests.ledger.recording import COMMAND_VERSION, new_ledger, played, read
@@ -39,7 +41,7 @@ def may_have_an_effect(node):
     return isinstance(node, ast.NamedExpr | ast.Await | ast.Yield | ast.YieldFrom)
 
 
-@pytest.mark.parametrize("suffix", ["py", "pyx", "pxi"])
+@pytest.mark.parametrize("suffix", ["py", "pyx", "pxi", "pxd"])
 def test_no_assert_has_a_side_effect(suffix):
     paths = [path for package in ("raftpay", "raftpay_lab", "cli") for path in (ROOT / package).rglob(f"*.{suffix}")]
     found = [(path.name, node) for path in paths for node in asserts_in(path)]

@@ -19,16 +19,29 @@ NEW_FIELDS = f"""
 trial_note: Annotated[str, Column("trial_notes", TEXT, since={COMMAND_VERSION + 1})] = ""
 trial_number: Annotated[int, Column("trial_numbers", INT64, since={COMMAND_VERSION + 1})] = 0
 """
+NEW_CELLS = """
+class RowCells(RowCells):
+    def __init__(self, columns, first):
+        super().__init__(columns, first)
+        self._columns = columns
+
+    def append(self, row):
+        super().append(row)
+        self._columns.trial_notes.push("")
+        self._columns.trial_numbers.append(0)
+"""
 
 
 def copy_with_new_fields(folder: Path) -> None:
-    """The package, with two more fields in LedgerRow and no other change."""
-    shutil.copytree(Path(raftpay.__file__).parent, folder / "raftpay")
+    """The package, uncompiled, with two more fields in LedgerRow, which the rules leave empty."""
+    shutil.copytree(Path(raftpay.__file__).parent, folder / "raftpay", ignore=shutil.ignore_patterns("built"))
     row = folder / "raftpay" / "ledger" / "row.py"
     tree = ast.parse(row.read_text())
     (ledger_row,) = (node for node in tree.body if isinstance(node, ast.ClassDef) and node.name == "LedgerRow")
     ledger_row.body += ast.parse(NEW_FIELDS).body
     row.write_text(ast.unparse(tree))
+    with row.with_name("row_cells.py").open("a") as row_cells:
+        row_cells.write(NEW_CELLS)
     shutil.copy(next_release.__file__, folder)
 
 

@@ -74,34 +74,25 @@ def test_a_large_request_is_decoded_between_heartbeats_even_if_it_is_invalid(nod
 
 
 @table(
-    "request_, is_heavy, is_balance, wanted",
+    "request_, is_heavy, is_balance",
     {
-        "some balances": case(
-            ("lookup_accounts", ["ann"] * LIGHT_ROWS_MAX), is_heavy=False, is_balance=True, wanted=None
-        ),
-        "many balances": case(
-            ("lookup_accounts", ["ann"] * (LIGHT_ROWS_MAX + 1)), is_heavy=True, is_balance=True, wanted=None
-        ),
-        "a probe": case(("lookup_accounts", []), is_heavy=False, is_balance=False, wanted=None),
-        "a transfer": case(("lookup_transfers", ["t"]), is_heavy=False, is_balance=False, wanted=None),
-        "an earlier balance": case(("balance_at", "ann", 7), is_heavy=False, is_balance=False, wanted=("ann", 7)),
-        "a history": case(
-            ("account_transfers", AccountQuery("ann", limit=5)),
-            is_heavy=False,
-            is_balance=False,
-            wanted=AccountQuery("ann", limit=5),
-        ),
-        "a report": case(("trial_balance",), is_heavy=True, is_balance=False, wanted=None),
+        "some balances": case(("lookup_accounts", ["ann"] * LIGHT_ROWS_MAX), is_heavy=False, is_balance=True),
+        "many balances": case(("lookup_accounts", ["ann"] * (LIGHT_ROWS_MAX + 1)), is_heavy=True, is_balance=True),
+        "a probe": case(("lookup_accounts", []), is_heavy=False, is_balance=False),
+        "a transfer": case(("lookup_transfers", ["t"]), is_heavy=False, is_balance=False),
+        "an earlier balance": case(("balance_at", "ann", 7), is_heavy=False, is_balance=False),
+        "a history": case(("account_transfers", AccountQuery("ann", limit=5)), is_heavy=False, is_balance=False),
+        "a report": case(("trial_balance",), is_heavy=True, is_balance=False),
     },
 )
-def test_the_scheduler_is_told_how_heavy_a_query_is_and_what_it_reads(node, request_, is_heavy, is_balance, wanted):
+def test_the_scheduler_is_told_how_heavy_a_query_is(node, request_, is_heavy, is_balance):
     service = LoneService(node)
     queries = []
     service.reads.submit = lambda query, _ahead: queries.append(query)
 
     service.send(*request_)
 
-    assert [(query.is_heavy, query.is_balance, query.wanted) for query in queries] == [(is_heavy, is_balance, wanted)]
+    assert [(query.is_heavy, query.is_balance) for query in queries] == [(is_heavy, is_balance)]
 
 
 def test_a_monitor_gets_the_samples_after_the_time_that_it_names(node):

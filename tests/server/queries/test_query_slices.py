@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 import pytest
 
+from raftpay import native
 from raftpay.history.archive import Archive
 from raftpay.history.queries import SealedFiles
 from raftpay.ledger import (
@@ -96,11 +97,11 @@ class LedgerFixture:
         self.made += count
         return [transfer(number, flags) for number in range(self.made - count, self.made)]
 
-    def apply(self, events: list[Transfer], version: int = COMMAND_VERSION) -> Iterator[None]:
+    def apply(self, events: list[Transfer]) -> Iterator[None]:
         """As the engine does it: prepared part by part, then applied."""
         self.index += 1
         command = Command(self.ledger.time + 1, [CreateTransfers(events)])
-        payload = bytes((version,)) + msgspec.msgpack.encode(command)
+        payload = bytes((COMMAND_VERSION,)) + msgspec.msgpack.encode(command)
         while not self.machine.prepare(self.index, payload):
             yield
         yield
@@ -141,10 +142,13 @@ def reversals(ids: Iterable[str]) -> list[Transfer]:
 
 @pytest.fixture(scope="module")
 def full_batch(fixture: LedgerFixture) -> int:
-    """The calls of applying 8,190 reversals of new transfers in Python, which takes those of version 1."""
+    """The calls of applying 8,190 reversals of new transfers in Python."""
+    if native.IS_COMPILED:
+        # The calls of compiled rules cannot be counted. In Python, a reversal makes about twice this many.
+        return 96 * BATCH_EVENTS_MAX
     made = fixture.new(BATCH_EVENTS_MAX)
     fixture.most_work(lambda fixture: fixture.apply(made))
-    return fixture.most_work(lambda fixture: fixture.apply(reversals(event.id for event in made), version=1))[0]
+    return fixture.most_work(lambda fixture: fixture.apply(reversals(event.id for event in made)))[0]
 
 
 OLD: Final = [1 + number * 7919 % (TRANSFERS - 1000) for number in range(BATCH_EVENTS_MAX)]
