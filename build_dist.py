@@ -51,7 +51,6 @@ def unpack_and_translate(sdist: Path) -> Path:
     """Returns the sdist's source with its C files, so that Cython runs once for all wheels."""
     run("tar", "--extract", "--file", sdist, "--directory", SCRATCH)
     source = SCRATCH / sdist.name.removesuffix(".tar.gz")
-    hatch_build.write_constants(source)
     sources = hatch_build.Sources(source)
     for name, extension in sources.extensions().items():
         hatch_build.translate(source, sources.modules[name], hatch_build.c_file_of(extension))

@@ -3,24 +3,20 @@
 Clients and local clusters work without it, so a missing compiler is only a warning.
 """
 
-import ast
 import os
 import re
 import runpy
 import shlex
 import shutil
-import struct
 import subprocess
 import sys
 import sysconfig
 import tempfile
-import tomllib
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import redirect_stderr
 from io import StringIO
 from pathlib import Path
 from threading import Lock
-from types import SimpleNamespace
 from typing import Any
 
 from Cython.Compiler import Main, Options
@@ -63,7 +59,6 @@ def portable_tag(modules: list[Path]) -> str | None:
 
 def build(root: Path) -> list[Path]:
     """Compiles the modules side by side. Returns all of them, or none after a warning: raftpay uses all or none."""
-    write_constants(root)
     sources = Sources(root)
     extensions = sources.extensions()
     missing = {path: sources.modules[name] for name, path in extensions.items() if not path.exists()}
@@ -107,81 +102,6 @@ def compiler_command() -> list[str]:
     if not (HEADERS / "Python.h").exists():
         raise FileNotFoundError(f"{HEADERS} has no Python.h. Install Python's headers, such as Debian's python3-dev")
     return words
-
-
-class Definitions(dict[str, Any]):
-    """The top-level names of one Python file, each evaluated when it is first asked for.
-
-    The file is parsed and not imported, because raftpay's dependencies are not installed while a wheel is built.
-    """
-
-    def __init__(self, root: Path, file: Path) -> None:
-        self._root = root
-        self._statements = ast.parse((root / file).read_bytes()).body
-
-    def __missing__(self, wanted: str) -> object:
-        for statement in self._statements:
-            match statement:
-                case ast.AnnAssign(ast.Name(name), _, ast.expr() as value) | ast.Assign([ast.Name(name)], value):
-                    if name == wanted:
-                        return self.evaluate(ast.unparse(value))
-                case ast.ClassDef(name) if name == wanted:
-                    return members_of(statement)
-                case ast.ImportFrom(str(module), names) if wanted in (one.name for one in names):
-                    return Definitions(self._root, Path(*module.split(".")).with_suffix(".py"))[wanted]
-        raise KeyError(wanted)
-
-    def evaluate(self, expression: str) -> Any:
-        return eval(expression, {"__builtins__": {"int": int, "struct": struct}}, self)  # noqa: S307  (our own source)
-
-
-def members_of(definition: ast.ClassDef) -> SimpleNamespace:
-    """Returns the numbers of an enum's members, and the field names and the tag of a msgspec Struct."""
-    members: dict[str, object] = {}
-    fields = []
-    for statement in definition.body:
-        match statement:
-            case ast.Assign([ast.Name(name)], ast.Constant(int(number)) | ast.Tuple([ast.Constant(int(number)), *_])):
-                members[name] = number
-            case ast.AnnAssign(ast.Name(name)):
-                fields.append(name)
-    tag = next((ast.literal_eval(option.value) for option in definition.keywords if option.arg == "tag"), None)
-    return SimpleNamespace(**members, __struct_fields__=tuple(fields), __struct_config__=SimpleNamespace(tag=tag))
-
-
-def declarations_of(entry: str, definitions: Definitions) -> list[str]:
-    """Returns the Cython declarations for one entry of constants.toml."""
-    if entry.endswith(".*"):
-        members = vars(definitions[entry.removesuffix(".*")])
-        return [f"cdef enum: {name} = {number}" for name, number in members.items() if isinstance(number, int)]
-    name, _, expression = entry.partition(" = ")
-    value = definitions.evaluate(expression or name)
-    if isinstance(value, str):
-        return [f"cdef const char *{name} = {value.encode()!r}"]
-    if value.bit_length() < 32:  # The members of a C enum have the type int.
-        return [f"cdef enum: {name} = {value}"]
-    return [f"cdef {'int64' if value.bit_length() < 64 else 'uint64'} {name} = {value:#x}"]
-
-
-def generated_files(root: Path) -> dict[Path, str]:
-    """Returns the path and the text of each file of constants, as constants.toml and the Python code define them."""
-    files = {}
-    for extension, entries_by_file in tomllib.loads((root / FOLDER / "constants.toml").read_text()).items():
-        lines = ["# hatch_build.py generates this file from constants.toml and the Python code. Do not edit it."]
-        for file, entries in entries_by_file.items():
-            definitions = Definitions(root, FOLDER.parent / file)
-            lines += ["", f"# {file}"]
-            for entry in entries:
-                lines += declarations_of(entry, definitions)
-        files[root / FOLDER / "generated" / f"{extension}.pxi"] = "\n".join(lines) + "\n"
-    return files
-
-
-def write_constants(root: Path) -> None:
-    """Writes only the files whose text has changed, so that other changes to the Python code compile nothing."""
-    for path, text in generated_files(root).items():
-        if not path.exists() or path.read_text() != text:
-            path.write_text(text)
 
 
 def c_file_of(extension: Path) -> Path:

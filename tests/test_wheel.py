@@ -52,7 +52,6 @@ def test_without_a_compiler_there_is_a_wheel_and_one_warning(tmp_path: Path) -> 
 def test_the_compiler_in_cc_is_called_with_its_arguments(tmp_path, monkeypatch, capsys):
     (tmp_path / hatch_build.FOLDER).mkdir(parents=True)
     (tmp_path / hatch_build.FOLDER / "tiny.pyx").write_text("x = 1\n")
-    (tmp_path / hatch_build.FOLDER / "constants.toml").touch()
     (tmp_path / "cc.sh").write_text('echo "called with $1" >&2; exit 1\n')
     monkeypatch.setenv("CC", f"sh {tmp_path}/cc.sh --mine")
     monkeypatch.delenv("LDSHARED", raising=False)

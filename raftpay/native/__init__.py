@@ -1,14 +1,16 @@
 """Loads the compiled modules, and holds those that are written in Cython.
 
 A *typed module* is an ordinary Python file with its C types in a .pxd beside it. hatch_build.py compiles it, and each
-.pyx here, into built/. Importing raftpay installs a hook that loads those extensions in place of the sources: all of
+.pyx, into built/. Importing raftpay installs a hook that loads those extensions in place of the sources: all of
 them, or none. Uncompiled, the same Python runs several times more slowly. RAFTPAY_PURE=1 asks for that.
 
-    cells.pyx     has the containers of the ledger, with containers/, and the primitives that typed modules use
-    sealing.pyx   reads pieces of files from the kernel's page cache, with indexes/
+Cython is written by hand only for what Python cannot say, and each such module has a stand-in of the same name:
 
-constants.toml lists the constants that they take from the Python code, and generated/ has their values. Check
-`IS_COMPILED` before using a .pyx that has no stand-in of the same name in Python.
+    cells.pyx       the containers of the ledger, with containers/, and the primitives that typed modules use
+    page_cache.pyx  reads pieces of files from the kernel's page cache
+
+The third is the log's parser, ledger/log_parser.pyx. c_loops.pxd and its stand-in loops.py have the primitives for
+loops over columns.
 
 A *stale* build was compiled from other sources, as after `git pull`. It is never loaded, so it cannot hide an edited
 rule. A node then refuses to start, but importing raftpay does not fail, because clients and the commands of an
@@ -17,27 +19,13 @@ operator need no extension.
 
 import os
 import sys
-from importlib import import_module
 from importlib.machinery import ModuleSpec
-from importlib.util import find_spec, spec_from_file_location
+from importlib.util import spec_from_file_location
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftpay.errors import ConfigError
 from raftpay.native.sources import Sources
-
-if TYPE_CHECKING:
-    from raftpay.native import sealing
-    from raftpay.native.cells import IdRows, InternedTexts, Names, TextColumn
-else:
-
-    def __getattr__(name: str) -> object:
-        if name in ("IdRows", "InternedTexts", "Names", "TextColumn"):
-            globals()[name] = getattr(import_module(f"{__name__}.cells"), name)
-            return globals()[name]
-        if IS_COMPILED and f"{__name__}.{name}" in _EXTENSIONS:
-            return import_module(f"{__name__}.{name}")
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 class _ExtensionFinder:
@@ -71,7 +59,6 @@ _SOURCES: Final = Sources(Path(__file__).parents[2])
 _EXISTING: Final = set() if _IS_SWITCHED_OFF else _SOURCES.existing()
 _EXTENSIONS: Final = _SOURCES.extensions() if _EXISTING else {}
 IS_STALE: Final = not _EXISTING.issuperset(_EXTENSIONS.values())
-# The extensions import crc32c, which is installed only with the extra `raftpay[server]`.
-IS_COMPILED = bool(_EXTENSIONS) and not IS_STALE and find_spec("crc32c") is not None
+IS_COMPILED: Final = bool(_EXTENSIONS) and not IS_STALE
 if IS_COMPILED:
     sys.meta_path.insert(0, _ExtensionFinder)

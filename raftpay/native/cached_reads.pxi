@@ -1,4 +1,4 @@
-# Reads from the kernel's page cache without waiting for the disk. Part of sealing.pyx.
+# Reads from the kernel's page cache without waiting for the disk. Part of page_cache.pyx.
 
 cdef extern from *:
     """

@@ -8,7 +8,7 @@ from libc.string cimport memcpy, memset
 
 ctypedef long long int64
 
-include "indexes/cached_reads.pxi"
+include "cached_reads.pxi"
 
 cdef extern from *:
     """

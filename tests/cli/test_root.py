@@ -381,14 +381,6 @@ def test_the_shell_completes_a_word(words: str, offered: str) -> None:
     assert (result.exit_code, result.stdout.lstrip(), result.stderr) == (0, offered, "")
 
 
-def test_the_version_says_that_the_compiled_ledger_needs_the_server_extra(processes) -> None:
-    program = "import sys; sys.modules['crc32c'] = None; from raftpay_cli.root import run; run(['--version'])"
-
-    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-
-    assert "(ledger: in Python, because raftpay[server] is not installed)" in ended.stdout
-
-
 def test_a_word_that_people_try_leads_to_the_command_for_it() -> None:
     assert "did you mean 'access'?" in raftpay("token").stderr
 

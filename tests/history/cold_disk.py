@@ -8,6 +8,7 @@ import pytest
 from raftpay import native
 from raftpay.history.index import pages, read_cache
 from raftpay.ledger.slices import DiskJob
+from raftpay.native import page_cache
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.disk import PAGE_BYTES
 
@@ -23,8 +24,8 @@ class ColdDisk:
         self.forget_pages()
         self.reads = self.round_trips = 0
         self.on_wait = self.on_read = lambda: None
-        monkeypatch.setattr(native.sealing, "gather", self._gather)
-        monkeypatch.setattr(read_cache, "_read_if_cached", self._read_if_cached)
+        monkeypatch.setattr(page_cache, "gather", self._gather)
+        monkeypatch.setattr(page_cache, "read_if_cached", self._read_if_cached)
         monkeypatch.setattr(read_cache, "fetch", self._fetch)
         monkeypatch.setattr(pages, "advise_needed", lambda file, size, offset: self._is_cached(file, offset, size))
 

@@ -14,6 +14,7 @@ import pytest
 from raftpay import native
 from raftpay.history.index.pages import CONTENT_BYTES, PAGE_BYTES, PagedContent, PagedFile
 from raftpay.history.index.read_cache import ReadCache
+from raftpay.native import page_cache
 from raftpay.storage.disk import RealDisk
 
 pytestmark = pytest.mark.skipif(
@@ -46,7 +47,7 @@ def open_pages(folder):
 
 
 def try_read(pages, offset=OFFSET):
-    return native.sealing.gather(pages.descriptor, array("q", [offset]), 20, may_wait=False)
+    return page_cache.gather(pages.descriptor, array("q", [offset]), 20, may_wait=False)
 
 
 def is_mapped():

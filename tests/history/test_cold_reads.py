@@ -8,10 +8,9 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from raftpay import native
 from raftpay.client.methods.reports import BalanceAggregator
 from raftpay.history.archive import Archive
-from raftpay.history.index import misses, read_cache
+from raftpay.history.index import misses
 from raftpay.history.index.keys import KeyHasher
 from raftpay.history.queries import SealedFiles
 from raftpay.ledger import (
@@ -27,6 +26,7 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.query import report_queries
 from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.native import page_cache
 from raftpay.protocol import Operations
 from raftpay.server.queries.query_replies import sum_part
 from raftpay.storage.disk import RealDisk
@@ -130,8 +130,8 @@ def test_a_read_ends_although_it_needs_more_files_than_may_be_open(aged, disk, m
 
 
 def test_a_read_ends_although_the_kernel_never_admits_to_having_its_pages(ledger, monkeypatch):
-    monkeypatch.setattr(native.sealing, "gather", lambda *_, **__: None)
-    monkeypatch.setattr(read_cache, "_read_if_cached", lambda *_: None)
+    monkeypatch.setattr(page_cache, "gather", lambda *_, **__: None)
+    monkeypatch.setattr(page_cache, "read_if_cached", lambda *_: None)
 
     assert run_jobs(ledger.queries.lookup_transfers([id_of(5)]))[0].reference == "order 5"
 

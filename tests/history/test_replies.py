@@ -29,6 +29,7 @@ from raftpay.ledger.internal_accounts import FILES_ACCOUNT
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION
+from raftpay.native import page_cache
 from raftpay.protocol import LookupRequest, Operations
 from raftpay.storage.disk import RealDisk, RealFile
 from tests.history.account_pages import NAMES, garbled
@@ -331,8 +332,8 @@ def test_no_file_makes_it_read_out_of_bounds(node, story, tmp_path, monkeypatch)
 @pytest.mark.long
 def test_a_row_costs_one_read_at_any_age(tmp_path, monkeypatch):
     """A query also reads a block of each segment's directory, unless that is cached, and a leaf of an index."""
-    reads, read = [], read_cache._read_if_cached
-    monkeypatch.setattr(read_cache, "_read_if_cached", lambda *given: reads.append(1) or read(*given))
+    reads, read = [], page_cache.read_if_cached
+    monkeypatch.setattr(page_cache, "read_if_cached", lambda *given: reads.append(1) or read(*given))
     dice, names, ids, times = Random(1), [f"a{number}" for number in range(200)], [], []
     with closing(Archive.open(RealDisk(tmp_path), "pay-1", PLAIN)) as archive:
         archive.open_max = 200

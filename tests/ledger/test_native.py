@@ -38,7 +38,7 @@ from raftpay.ledger.row import joined_texts
 from raftpay.ledger.rules.permissions import is_in_prefix
 from raftpay.ledger.tables.holds import Deadlines
 from raftpay.ledger.types import COMMAND_VERSION
-from raftpay.native.cells import IdRows, NumberLists, Packer, packed_rows, selected
+from raftpay.native.cells import IdRows, NumberLists, Packer, TextColumn, packed_rows, selected
 from tests.ledger.both_ways import Run, compare
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.table_contents import contents
@@ -440,7 +440,7 @@ def test_dates_are_read_as_msgspec_reads_them() -> None:
 
 @pytest.mark.parametrize("length", [0, 3, 300_000])
 def test_selected_texts_are_those_of_a_list(length: int) -> None:
-    texts, column = ["", *(letter * length for letter in "aé家b"), "", "z"], native.TextColumn()
+    texts, column = ["", *(letter * length for letter in "aé家b"), "", "z"], TextColumn()
     column.extend(texts)
 
     for is_kept in map(bytes, product((0, 1), repeat=len(texts))):
@@ -478,4 +478,4 @@ def test_the_table_of_ids_refuses_unknown_and_impossible_ids() -> None:
 )
 def test_a_column_of_texts_raises_where_it_has_no_answer(misuse, error: type[Exception]) -> None:
     with pytest.raises(error):
-        misuse(native.TextColumn())
+        misuse(TextColumn())

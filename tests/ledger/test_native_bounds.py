@@ -15,6 +15,7 @@ from raftpay.ledger.flags import PENDING, POST, REVERSAL
 from raftpay.ledger.row import NO_LINK, LedgerRow
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.types import COMMAND_VERSION, CreateTransactions
+from raftpay.native import page_cache
 from raftpay.native.cells import TextColumn
 from tests.ledger.table_contents import contents
 
@@ -135,14 +136,14 @@ def test_a_piece_outside_its_file_is_not_read(size: int, offset: int, tmp_path: 
     (tmp_path / "file").write_bytes(b"x" * 10)
 
     with (tmp_path / "file").open("rb") as file:
-        assert native.sealing.read_if_cached(file.fileno(), size, offset) is None
+        assert page_cache.read_if_cached(file.fileno(), size, offset) is None
 
 
 @pytest.mark.parametrize(("offsets", "size"), [([-1], 1), ([0], -1), ([0, 0, 0, 0], 2**62), ([2**63 - 1] * 2, 8)])
 def test_impossible_offsets_and_sizes_are_not_gathered(offsets: list[int], size: int, tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(bytes(100))
     with (tmp_path / "file").open("rb") as file:
-        assert native.sealing.gather(file.fileno(), array("q", offsets), size, may_wait=True) is None
+        assert page_cache.gather(file.fileno(), array("q", offsets), size, may_wait=True) is None
 
 
 @pytest.mark.parametrize("ends", [[9, 4], [-1, 4], [3, 2, 4], [2, 5]])

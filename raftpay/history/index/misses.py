@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raftpay import native
+from raftpay.native import page_cache
 from raftpay.storage.disk import RealFile
 from raftpay.storage.syscalls import ADVISED_BYTES_MAX, advise_needed
 
@@ -59,8 +59,8 @@ def _try_read(miss: Uncached) -> bytes | None:
     """
     descriptor = miss.file.fileno()
     offsets = array("q", miss.offsets)
-    data = native.sealing.gather(descriptor, offsets, miss.size_bytes, may_wait=True)
-    is_seen_cached = native.sealing.gather(descriptor, offsets[-1:], 1, may_wait=False) is not None
+    data = page_cache.gather(descriptor, offsets, miss.size_bytes, may_wait=True)
+    is_seen_cached = page_cache.gather(descriptor, offsets[-1:], 1, may_wait=False) is not None
     return data if is_seen_cached else None
 
 

@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from raftpay import native
 from raftpay.errors import CorruptionError
 from raftpay.history.index.read_cache import ReadCache
+from raftpay.native import page_cache
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import DiskFile, RealFile
 from raftpay.storage.syscalls import ADVISED_BYTES_MAX, advise_needed
@@ -123,7 +124,7 @@ def _try_map(descriptor: int, size_bytes: int) -> object:
         return None
     if descriptor >= _MAPPED_DESCRIPTORS_MAX:
         return None
-    return native.sealing.CacheMap(descriptor, size_bytes)
+    return page_cache.CacheMap(descriptor, size_bytes)
 
 
 class PagedFile:

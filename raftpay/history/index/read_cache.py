@@ -22,6 +22,7 @@ from raftpay.errors import StorageError
 from raftpay.history.files import try_open_derived
 from raftpay.history.index.misses import Miss, Uncached, Unopened, fetch
 from raftpay.ledger.slices import Answer, DiskJob, PageWait, ReadWait, Slices, as_disk_job
+from raftpay.native import page_cache
 from raftpay.storage.disk import PAGE_BYTES, Disk, DiskFile, RealDisk, RealFile
 
 CACHE_BYTES: Final = 48 << 20
@@ -45,8 +46,6 @@ Item = TypeVar("Item")
 # The value is None for a file that had to be opened, and for a read that waiting did not help.
 _Missed = dict[Miss, bytes | None]
 _NONE_MISSED: Final[_Missed] = {}
-# Only compiled code has descriptors to call this with.
-_read_if_cached: Any = native.sealing.read_if_cached if native.IS_COMPILED else None
 
 
 class WouldWaitError(Exception):
@@ -235,7 +234,7 @@ class ReadCache:
 
     def read_piece(self, file: DiskFile, descriptor: int | None, size: int, offset: int) -> bytes:
         """Do the same with less work around the system call, given `PagedFile.descriptor`."""
-        data = None if self.may_wait or descriptor is None else _read_if_cached(descriptor, size, offset)
+        data = None if self.may_wait or descriptor is None else page_cache.read_if_cached(descriptor, size, offset)
         return self.pread(file, size, offset) if data is None else data
 
     def gather(self, file: DiskFile, offsets: "array[int]", size: int) -> bytes:
@@ -243,7 +242,7 @@ class ReadCache:
         if native.IS_COMPILED and isinstance(file, RealFile):
             if self._missed and (data := self._missed.get(Uncached(file, tuple(offsets), size))) is not None:
                 return data
-            data = native.sealing.gather(file.fileno(), offsets, size, self.may_wait)
+            data = page_cache.gather(file.fileno(), offsets, size, self.may_wait)
             if data is not None:
                 return data
             if not self.may_wait:

@@ -14,7 +14,6 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Final
 
-from raftpay import native
 from raftpay.ledger.flags import EXPIRY, NOTE
 from raftpay.ledger.row import LedgerRow, RowBlock, balance_change
 from raftpay.ledger.sealed_history import ANY_ACCOUNT, AccountRow, BalancedColumns, Balances, RowQuery
@@ -216,14 +215,5 @@ def _candidates(block: RowBlock, query: RowQuery) -> Sequence[int]:
             return ()
         return [offset for offset, link in enumerate(block.links) if link == query.target]
     if query.reference:
-        return places_with(block.references, query.reference, is_whole=True)
-    return places_with(block.metadata, query.pair_text, is_whole=False)
-
-
-def places_with(texts: list[str], part: str, *, is_whole: bool) -> Sequence[int]:
-    """Return the places of the texts that contain `part` or, with `is_whole`, are equal to it."""
-    if native.IS_COMPILED and isinstance(texts, native.TextColumn):
-        return texts.places_with(part.encode(), is_whole)
-    if is_whole:
-        return [place for place, text in enumerate(texts) if part == text]
-    return [place for place, text in enumerate(texts) if part in text]
+        return block.references.places_with(query.reference.encode(), is_whole=True)
+    return block.metadata.places_with(query.pair_text.encode(), is_whole=False)

@@ -25,6 +25,7 @@ from raftpay.history.index.run_reader import IndexRun, KeySearch
 from raftpay.history.index.runs import RunHeader, merged_entries, merged_header, publish_run
 from raftpay.history.queries import SealedFiles
 from raftpay.ledger.slices import DiskJob, run_slices
+from raftpay.native import page_cache
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.disk import RealDisk, RealFile
 from raftpay_lab.sim.world.disk import PowerLossError, SimDisk, SimFile
@@ -170,11 +171,9 @@ def test_pieces_are_gathered_however_close_they_lie(tmp_path, size):
         for count in (0, 1, 30, 300):
             drawn = dice.choices(range(len(data) - size + 1), k=count)
             for offsets in (drawn, sorted(drawn * 2), sorted(drawn, reverse=True)):
-                found = native.sealing.gather(file.fileno(), array("q", offsets), size, may_wait=True)
+                found = page_cache.gather(file.fileno(), array("q", offsets), size, may_wait=True)
                 assert found == b"".join(data[offset : offset + size] for offset in offsets)
-        assert (
-            native.sealing.gather(file.fileno(), array("q", [len(data) - size, len(data)]), size, may_wait=True) is None
-        )
+        assert page_cache.gather(file.fileno(), array("q", [len(data) - size, len(data)]), size, may_wait=True) is None
 
 
 @pytest.fixture
@@ -396,9 +395,7 @@ def test_only_jobs_wait_for_the_disk(tmp_path: Path, monkeypatch):
 
     assert jobs_of_a_search() > 0
     file = RealDisk(tmp_path).open(archive.index.runs[0].name)
-    can_try = (
-        native.IS_COMPILED and native.sealing.gather(file.fileno(), array("q", [0]), 1, may_wait=False) is not None
-    )
+    can_try = native.IS_COMPILED and page_cache.gather(file.fileno(), array("q", [0]), 1, may_wait=False) is not None
     file.close()
     waits.clear()
     # Now the files are open, and the kernel has their pages.
