@@ -12,7 +12,7 @@ from zlib import crc32
 
 # Annotations are for mypy, and the .pxd files for Cython. Indexes and division keep their meaning.
 DIRECTIVES: Final = "annotation_typing=False,infer_types=True,auto_pickle=False,binding=False"
-# -O3 would take a quarter longer. Its gain comes from inlining the primitives, which the parameter does too. NDEBUG
+# -O3 would take longer. Most of its gain comes from inlining the primitives, which the parameter does too. NDEBUG
 # removes the asserts in Python's C headers, not ours. Debug information would refer to a C file that is deleted.
 C_FLAGS: Final = "-O2 --param=max-inline-insns-single=200 -g0 -fPIC -DNDEBUG"
 SUFFIX: Final = EXTENSION_SUFFIXES[0]
