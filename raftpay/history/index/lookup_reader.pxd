@@ -1,5 +1,5 @@
 cimport cython
-from raftpay.history.index.read_cache cimport ReadCache
+from raftpay.history.index.read_cache cimport Misses, ReadCache
 from raftpay.native cimport c_loops as loops
 
 cdef unsigned long ODD, _MASK
@@ -45,6 +45,7 @@ cdef class LookupFile:
     cdef bytes _read(self, str section, offset, size)
     cdef bytes _section(self, str section)
     cdef long _item(self, str section, index, long width) except? -1
+    @cython.locals(bounds=bytes, start=long, end=long)
     cdef str _text(self, str section, str ends, index)
 
 cdef class RowMajorLookup(LookupFile):
@@ -67,7 +68,11 @@ cdef class RowMajorLookup(LookupFile):
     cdef bytes _block(self, long number)
 
 cdef class ColumnarLookup(LookupFile):
+    cdef list _texts
+    @cython.locals(misses=Misses, cell=long)
     cdef void _set_texts(self, list cells, long place, bytes record)
+    cpdef str id(self, long place)
+    cdef str _id(self, long place, bytes record)
     cdef (long, long) _all_entries(self, long account)
     cpdef long place_of(self, long entry) except? -1
 

@@ -10,7 +10,6 @@ A lookup file is a copy of the segment's rows that is laid out for fast reads. `
 """
 
 from collections.abc import Sequence
-from functools import partial
 from typing import Any, Final
 
 import numpy as np
@@ -22,10 +21,10 @@ from raftpay.history.index.bloom_filter import ODD
 from raftpay.history.index.lookup_format import HEAD_STRIDE, UUID_BYTES, LookupField, LookupHeader, read_header
 from raftpay.history.index.lookup_records import BLOCK_BYTES, LONG_TEXTS, block_entries, salts_of
 from raftpay.history.index.pages import CONTENT_BYTES, PAGE_BYTES, PageDamagedError, PagedFile
-from raftpay.history.index.read_cache import ReadCache
+from raftpay.history.index.read_cache import MISSES_MAX, Misses, ReadCache, WouldWaitError
 from raftpay.ledger.flags import EXPIRY, NOTE
 from raftpay.ledger.results import NO_REFUSAL, Refusal
-from raftpay.ledger.row import COLUMNS, NO_LINK, TEXT, Column, LedgerRow
+from raftpay.ledger.row import COLUMNS, NO_LINK, TEXT, LedgerRow
 from raftpay.ledger.sealed_history import Balances
 from raftpay.native import loops
 from raftpay.storage.disk import DiskFile
@@ -269,8 +268,10 @@ class LookupFile:
         """Return one of the strings that are concatenated in `section`. The section `ends` says where each ends."""
         if not self.header.sections[section].size:
             return ""
-        start = self._item(ends, index - 1, 4) if index else 0
-        return self._read(section, start, self._item(ends, index, 4) - start).decode()
+        bounds = self._read(ends, 4 * index - 4, 8) if index else bytes(4) + self._read(ends, 0, 4)
+        start = loops.unsigned_at(bounds, 0, 4)
+        end = loops.unsigned_at(bounds, 4, 4)
+        return "" if start == end else self._read(section, start, end - start).decode()
 
 
 class RowMajorLookup(LookupFile):
@@ -389,25 +390,47 @@ class RowMajorLookup(LookupFile):
 class ColumnarLookup(LookupFile):
     """Reads a lookup file in which each text column has its own sections."""
 
-    def _set_texts(self, cells: list[Any], place: int, record: bytes) -> None:
-        version = self.header.manifest.version
-        columns = [column for column in COLUMNS if column.name in TRANSFERS.texts and column.since <= version]
-        texts = self._read_cache.each(partial(self._text_in, place), columns)
-        for column, text in zip(columns, texts, strict=True):
-            cells[_CELLS[column.name]] = text
-        # An expiry and a change to an account have no id. Their zeros are not the all-zero UUID.
-        flags = cells[_CELLS["flags"]]
-        if flags == EXPIRY or (flags == NOTE and cells[_CELLS["link"]] == NO_LINK):
-            cells[_ID] = ""
+    def __init__(
+        self, file: DiskFile, pages: PagedFile, read_cache: ReadCache, header: LookupHeader, start: int
+    ) -> None:
+        LookupFile.__init__(self, file, pages, read_cache, header, start)
+        # The cell, the section and the section of ends of each text column that is not empty in all rows.
+        self._texts = [
+            (_CELLS[column.name], column.plural, f"{column.name}_ends")
+            for column in COLUMNS
+            if column.name in TRANSFERS.texts
+            and column.since <= header.manifest.version
+            and header.sections[column.plural].size
+        ]
 
-    def _text_in(self, place: int, column: Column) -> str:
-        if column.name == "caller":
-            # If all rows have the same caller, the section of numbers is empty, and each row has caller 0.
-            width = self.header.sections["caller_numbers"].size // self.count
-            return self._caller(self._item("caller_numbers", place, width))
-        if column.name == "id" and self._has_uuids:
+    def _set_texts(self, cells: list[Any], place: int, record: bytes) -> None:
+        # Go on after a miss, so that the disk fetches the pages of all texts at once.
+        misses = Misses(MISSES_MAX)
+        for cell, section, ends in self._texts:
+            try:
+                if cell == _ID:
+                    cells[cell] = self._id(place, record)
+                elif cell == _CALLER:
+                    # If all rows have the same caller, the section of numbers is empty, and each row has caller 0.
+                    width = self.header.sections["caller_numbers"].size // self.count
+                    cells[cell] = self._caller(self._item("caller_numbers", place, width))
+                else:
+                    cells[cell] = self._text(section, ends, place)
+            except WouldWaitError as error:
+                misses.add(error)
+        misses.check()
+
+    def id(self, place: int) -> str:
+        return self._id(place, self.record(place))
+
+    def _id(self, place: int, record: bytes) -> str:
+        # An expiry and a change to an account have no id. Their zeros are not the all-zero UUID.
+        flags = self.number("flags", record)
+        if flags == EXPIRY or (flags == NOTE and self.number("link", record) == NO_LINK):
+            return ""
+        if self._has_uuids:
             return _uuid_of(self._read("ids", place * UUID_BYTES, UUID_BYTES), 0)
-        return self._text(column.plural, f"{column.name}_ends", place)
+        return self._text("ids", "id_ends", place)
 
     def lack_reference(self, places: range) -> NDArray[np.bool_]:
         if not places or not self.header.sections["reference_ends"].size:

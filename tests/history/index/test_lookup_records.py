@@ -15,6 +15,7 @@ from raftpay.history.index import lookup_records
 from raftpay.history.index.lookup_format import encode_lookup
 from raftpay.history.index.lookup_reader import open_lookup
 from raftpay.history.index.read_cache import ReadCache
+from raftpay.ledger.row import LedgerRow
 from raftpay.storage.overlay import file_in_memory
 from tests.history.columnar import encode_columnar
 from tests.history.histories import HistoryMaker
@@ -60,6 +61,17 @@ def test_both_layouts_give_the_same_rows_and_the_same_directory(kind):
     for account in range(42):
         assert places_of(new, account) == places_of(old, account)
     assert sum(len(places_of(new, account)) for account in range(42)) > len(new)
+
+
+@pytest.mark.parametrize("kind", range(4))
+def test_a_columnar_file_gives_the_id_of_a_row_without_reading_its_other_texts(kind):
+    lookup, reads = open_lookup(file_in_memory("lookup", [recorded_bytes(kind)]), ReadCache()), []
+    places, read = range(len(lookup)), lookup._pages.read
+    rows = [LedgerRow(*cells) for cells in rows_of(lookup, places)]
+    lookup._pages.read = lambda size, offset: reads.append(size) or read(size, offset)
+
+    assert [*map(lookup.id, places)] == [row.id for row in rows]
+    assert len(reads) <= 3 * len(rows)
 
 
 @pytest.mark.parametrize(
