@@ -179,10 +179,19 @@ def test_a_limited_caller_finds_only_the_transfers_of_its_accounts(node, ids, pr
 WALLETS = [f"w{number}" for number in range(300)]
 
 
+class SeededDisk(RealDisk):
+    """The index has a random seed, and with some seeds a filter's false match costs one more round trip."""
+
+    def random_u32(self):
+        return 1
+
+
 @pytest.fixture(scope="module")
 def wallets(tmp_path_factory):
     """A node with the transfers t00000 to t11999 in four segments."""
-    with closing(Archive.open(RealDisk(tmp_path_factory.mktemp("wallets")), "pay-1", PLAIN, cache_bytes=0)) as archive:
+    with closing(
+        Archive.open(SeededDisk(tmp_path_factory.mktemp("wallets")), "pay-1", PLAIN, cache_bytes=0)
+    ) as archive:
         node, dice = Node(archive, WindowSizes(3000, 3000)), Random(1)
         node.apply(CreateAccounts([Account(name, "EUR") for name in WALLETS]))
         for first in range(0, 12_000, 3000):
