@@ -3,7 +3,7 @@ from raftpay.history.index cimport lookup_reader, read_cache, run_reader
 from raftpay.ledger.query cimport account_walk
 
 cdef long TARGETED, _FLAGS, _LINK, _TARGET_ID, MISSES_MAX, _KEYS_PER_SLICE
-cdef object ORDINALS_MAX, _ID_KEY, _TARGET_KEY, LedgerRow, _ALL_ORDINALS, partial
+cdef object ORDINALS_MAX, _ID_KEY, _TARGET_KEY, LedgerRow, _ALL_ORDINALS, partial, replace
 
 @cython.final
 cdef class RowReader:
@@ -18,13 +18,14 @@ cdef class RowReader:
     cpdef row(self, number, long place)
     @cython.locals(lookup=lookup_reader.LookupFile, misses=read_cache.Misses)
     cpdef list rows(self, number, places)
-    @cython.locals(cells=list, flags=long, link=long)
+    @cython.locals(cells=list, flags=long)
     cdef _row(self, lookup_reader.LookupFile lookup, long place, bytes record)
     @cython.locals(older=lookup_reader.LookupFile)
-    cdef str _older_id(self, lookup_reader.LookupFile lookup, long row)
+    cdef str _id_of(self, lookup_reader.LookupFile lookup, long row)
     @cython.locals(walk=account_walk.AccountWalk, misses=read_cache.Misses)
     cpdef account_rows(self, long account, query, long looked_at_max, numbers)
     @cython.locals(first=long, last=long, is_down=bint, with_balances=bint, start=long, end=long, index=long, place=long)
+    @cython.locals(flags=long)
     cdef _walk_segment(
         self, account_walk.AccountWalk walk, lookup_reader.LookupFile lookup, query, read_cache.Misses misses
     )

@@ -12,6 +12,8 @@ from functools import partial
 from operator import itemgetter
 from typing import Final, Protocol
 
+from msgspec.structs import replace
+
 from raftpay.errors import HistoryMissingError, detached
 from raftpay.history.archive import Archive
 from raftpay.history.index import lookup_reader, read_cache, run_reader
@@ -250,12 +252,13 @@ class RowReader:
         cells = lookup.cells(place, record)
         flags = cells[_FLAGS]
         if flags & TARGETED:
-            link = cells[_LINK]
-            cells[_TARGET_ID] = lookup.id(link - lookup.first) if link >= lookup.first else self._older_id(lookup, link)
+            cells[_TARGET_ID] = self._id_of(lookup, cells[_LINK])
         return LedgerRow(*cells)
 
-    def _older_id(self, lookup: lookup_reader.LookupFile, row: int) -> str:
-        """Return the id of a row in an earlier segment than that of `lookup`."""
+    def _id_of(self, lookup: lookup_reader.LookupFile, row: int) -> str:
+        """Return the id of a row in the segment of `lookup`, or in an earlier one."""
+        if row >= lookup.first:
+            return lookup.id(row - lookup.first)
         archive = self._archive
         # Opening a file closes the least recently used one, which must not be the caller's.
         archive.lookup(lookup.header.manifest.number)
@@ -303,7 +306,11 @@ class RowReader:
                 return lookup.first + place
             try:
                 record = lookup.record(place)
-                row = self._row(lookup, place, record)
+                row = LedgerRow(*lookup.cells(place, record))
+                # The target's id costs another read, maybe in a missing segment. Only a listed transfer shows it.
+                flags = row.flags
+                if flags & TARGETED and not with_balances and walk.is_wanted(row):
+                    row = replace(row, target_id=self._id_of(lookup, row.link))
             except WouldWaitError as error:
                 misses.add(error)
                 walk.assume_match()
@@ -336,7 +343,7 @@ class RowReader:
                 entry = (start + end) // 2 if lookup.header.is_ascending else end - 1
             if found is not None:
                 place, record = found
-                row = self._row(lookup, place, record)
+                row = LedgerRow(*lookup.cells(place, record))
                 return AccountRow(row, lookup.balances(record, _is_debit(lookup, row, account)))
         return None
 

@@ -250,13 +250,14 @@ class SealedHistory(Protocol):
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
         """Return the account's rows that match the query, scanning at most `looked_at_max` of them.
 
-        If `looked_at_max` or the query's limit is 0, the caller needs only `next_row`.
+        If `looked_at_max` or the query's limit is 0, the caller needs only `next_row`. With `with_balances`, the rows
+        have no `target_id`.
         """
 
     def last_account_rows(self, accounts: Sequence[int], *, last: int, time: int) -> Slices[list[AccountRow | None]]:
         """Return each account's newest row, expiries included, with a number below `last` and a timestamp <= `time`.
 
-        All accounts may be read without a yield, so ask for a few dozen at most.
+        All accounts may be read without a yield, so ask for a few dozen at most. The rows have no `target_id`.
         """
 
 

@@ -152,6 +152,31 @@ def test_a_hold_that_ends_on_its_page_needs_no_search_for_its_status(node, monke
     assert [row.pending_status for row in node.ledger.account_transfers(AccountQuery("a")).items] == ["posted", ""]
 
 
+@pytest.mark.parametrize(
+    "ask",
+    [
+        lambda ledger: ledger.balance_at("a", TIME_MAX),
+        lambda ledger: ledger.account_balances(AccountQuery("a", limit=1, newest_first=True)),
+        lambda ledger: ledger.account_transfers(AccountQuery("a", code=7, limit=1, newest_first=True)),
+    ],
+    ids=["a past balance", "a page of balances", "a page that skips them"],
+)
+def test_a_post_or_an_expiry_that_is_not_shown_needs_no_segment_of_its_hold(node, ask):
+    """After a restore, that segment may be missing for a long time."""
+    node.apply(CreateAccounts([Account(name, "EUR") for name in "abcd"]))
+    holds = [Transfer(f"h{timeout_s}", "a", "b", 7, flags=PENDING, timeout_s=timeout_s) for timeout_s in (0, 1)]
+    node.apply(CreateTransfers([*holds, *(Transfer(f"s{number}", "c", "d", 1) for number in range(50))]))
+    node.apply(CreateTransfers([Transfer(f"paid{number}", "a", "b", 1, code=7) for number in range(2)]))
+    node.apply(CreateTransfers([Transfer.capture("end", "h0")]), 2 * 10**9)
+    node.apply(CreateTransfers([Transfer(f"t{number}", "c", "d", 1) for number in range(50)]))
+    node.seal()
+    node.apply(CreateTransfers([]))
+    node.archive.close()
+
+    assert ask(node.ledger) == ask(node.kept)
+    assert [*node.archive.opened] == [1]
+
+
 @pytest.mark.parametrize(("refunds", "version"), [(1, 3), (3, COMMAND_VERSION), (9, COMMAND_VERSION)])
 def test_an_old_payment_has_its_refunds_even_if_it_is_asked_for_twice(node, refunds, version):
     back = [Transfer.refund(f"r{number}", "paid", 2) for number in range(refunds)]

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from operator import eq
 from typing import TypeVar
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from raftpay.ledger.flags import EXPIRY, NOTE, POST, TARGETED, VOID
 from raftpay.ledger.row import LedgerRow, balance_change
@@ -155,7 +155,7 @@ class SealedInMemory:
             looked_at += 1
             side = {"debit": row.ledger_row.debit, "credit": row.ledger_row.credit}.get(query.direction, account)
             if side == account and self._is_wanted(row.ledger_row, query):
-                rows.append(row)
+                rows.append(without_target(row) if query.with_balances else row)
         rest = walk[looked_at:]
         balances = [row.balances for row in rows if query.with_balances]
         return AccountRows(
@@ -172,7 +172,7 @@ class SealedInMemory:
             for row in self.histories.get(account, [])
             if row.ledger_row.row < last and row.ledger_row.timestamp <= time
         ]
-        return past[-1] if past else None
+        return without_target(past[-1]) if past else None
 
     def _is_wanted(self, ledger_row: LedgerRow, query: RowQuery) -> bool:
         return (
@@ -185,6 +185,10 @@ class SealedInMemory:
             and query.currency in (None, self.account_currencies[ledger_row.debit])
             and query.time_from <= ledger_row.timestamp <= query.time_to
         )
+
+
+def without_target(row: AccountRow) -> AccountRow:
+    return AccountRow(replace(row.ledger_row, target_id=""), row.balances)
 
 
 def ordered(rows: list[Row], query: RowQuery) -> list[Row]:

@@ -13,6 +13,7 @@ cdef class AccountWalk:
     cdef list _rows, balances
     cdef bint is_full(self) noexcept
     @cython.locals(flags=long)
+    cdef bint is_wanted(self, row) except -1
     cdef bint look_at(self, row) except -1
     cdef void assume_match(self) noexcept
     cdef result(self, next_row)

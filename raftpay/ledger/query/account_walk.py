@@ -34,15 +34,18 @@ class AccountWalk:
     def is_full(self) -> bool:
         return self._room <= 0 or self._looked_at >= self._looked_at_max
 
-    def look_at(self, row: LedgerRow) -> bool:
-        """Count the row as looked at. If it matches, add it to the page, and return True."""
-        self._looked_at += 1
+    def is_wanted(self, row: LedgerRow) -> bool:
         flags = row.flags
         if flags & (EXPIRY | NOTE) or not self._time_from <= row.timestamp <= self._time_to:
             return False
         if self._code is not None and self._code != row.code:
             return False
-        if self._direction and (row.debit == self.account) != (self._direction == "debit"):
+        return not self._direction or (row.debit == self.account) == (self._direction == "debit")
+
+    def look_at(self, row: LedgerRow) -> bool:
+        """Count the row as looked at. If it matches, add it to the page, and return True."""
+        self._looked_at += 1
+        if not self.is_wanted(row):
             return False
         self._room -= 1
         self._rows.append(row)
