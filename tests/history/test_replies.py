@@ -3,6 +3,7 @@
 import os
 from collections import Counter
 from contextlib import closing
+from functools import partial
 from random import Random
 
 import pytest
@@ -31,6 +32,9 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.native import page_cache
 from raftpay.protocol import LookupRequest, Operations
+from raftpay.server.load.payment_priority import PaymentPriority
+from raftpay.server.load.query_scheduler import PendingQuery, QueryScheduler
+from raftpay.server.rpc.rpc_calls import RpcCall
 from raftpay.storage.disk import RealDisk, RealFile
 from tests.history.account_pages import NAMES, garbled
 from tests.history.cold_disk import ColdDisk, needs_cached_reads, run_jobs
@@ -38,6 +42,8 @@ from tests.history.columnar import choose_layout
 from tests.history.histories import PLAIN, run
 from tests.history.reply_story import Story, digest_of, reply_of
 from tests.history.side_by_side import EagerArchive
+from tests.server.fake_connections import Collected
+from tests.waiting import until
 
 # For each seed, the `digest_of` the replies in each turn, as a compiled node of 0.12.0 made them.
 RECORDED = {
@@ -271,6 +277,27 @@ def test_the_disk_is_asked_for_a_limited_number_of_pages_at_once(wallets, cold):
     for page in pages:
         page.close()
     assert cache.pending_reads == 0
+
+
+@needs_cached_reads
+async def test_the_queued_pages_of_a_connection_keep_the_disk_busy(wallets, cold):
+    queries, reader = wallets.ledger.queries, Collected()
+    scheduler = QueryScheduler("n1", lambda job, then: run(job.steps) or then(), PaymentPriority(int))
+    # On a busy machine the slice could end before the queries are rehearsed.
+    scheduler._now_s = float
+
+    def answer(call, page):
+        yield from page()
+        call.answer(None)
+
+    for number, name in enumerate(WALLETS[:60]):
+        call, page = RpcCall(reader, number), partial(queries.account_balances, AccountQuery(name, limit=60))
+        scheduler.update_counts(call, 1)
+        scheduler.add_counted(PendingQuery(call, answer(call, page), rehearse=page))
+    await until(lambda: len(reader.responses) == 60)
+
+    assert cold.round_trips <= 8
+    assert wallets.archive.read_cache.pending_reads == 0
 
 
 @needs_cached_reads

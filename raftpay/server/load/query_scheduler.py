@@ -45,8 +45,6 @@ class PendingQuery:
     rehearse: Callable[[], Iterator[object]] | None = None
     # Whether it looks up current balances.
     is_balance: bool = False
-    # The latest such copy, which has stopped at its wait. Its reads count as pending until it is dropped.
-    rehearsal: Iterator[object] | None = None
 
 
 # The longest pause that follows a slice which has overrun its time.
@@ -209,9 +207,13 @@ class QueryScheduler:
         elif self._try_wait_aside(step, queue[0]):
             self._finish(queue)
         else:
-            if isinstance(step, PageWait):
-                self._share_page_wait(step, queue, end_s)
-            self._run_job(step, partial(self._make_ready, name, connection))
+            rehearsals = self._share_page_wait(step, queue, end_s) if isinstance(step, PageWait) else []
+            self._run_job(step, partial(self._end_wait, name, connection, rehearsals))
+
+    def _end_wait(self, name: str, connection: CallerConnection, rehearsals: list[Iterator[object]]) -> None:
+        # The reads of a rehearsal count as pending until it is dropped, and so leave less room for those of others.
+        rehearsals.clear()
+        self._make_ready(name, connection)
 
     def _schedule_next_slice(self, end_s: float) -> None:
         """Give the event loop back after a slice that was meant to end at `end_s`, and has left queries ready."""
@@ -242,12 +244,19 @@ class QueryScheduler:
         self._run_job(job, resume)
         return True
 
-    def _share_page_wait(self, wait: PageWait, queue: deque[PendingQuery], end_s: float) -> None:
-        """Ask the disk for the next pages of the queue's later queries during the first one's wait, until `end_s`."""
+    def _share_page_wait(self, wait: PageWait, queue: deque[PendingQuery], end_s: float) -> list[Iterator[object]]:
+        """Ask the disk for the next pages of the queue's later queries during the first one's wait, until `end_s`.
+
+        Return the copies of those queries, each of which has stopped at its own wait.
+        """
+        rehearsals = []
         for query in islice(queue, 1, _SHARING_MAX):
             if not wait.has_room or self._now_s() >= end_s:
-                return
-            wait = _try_rehearse(query) or wait
+                break
+            if stopped := _try_rehearse(query):
+                steps, wait = stopped
+                rehearsals.append(steps)
+        return rehearsals
 
     def _finish(self, queue: deque[PendingQuery]) -> None:
         """Remove the first query of `queue`, which has ended or stepped aside, and start the next one."""
@@ -295,7 +304,6 @@ class QueryScheduler:
 
     def _run_step(self, query: PendingQuery) -> object:
         """Run the next step of a query. Return what the step yields, or _DONE if the query has finished or failed."""
-        query.rehearsal = None
         try:
             return next(query.steps, _DONE)
         except Exception as error:  # noqa: BLE001  an error must fail only this query
@@ -317,17 +325,15 @@ class QueryScheduler:
             call.refuse(UNAVAILABLE, f"{self._name} could not answer this query, ask another node: {reason}")
 
 
-def _try_rehearse(query: PendingQuery) -> PageWait | None:
-    """Run a copy of the query up to its first miss, which starts the disk's reads, and return the copy's wait."""
-    query.rehearsal = None
+def _try_rehearse(query: PendingQuery) -> tuple[Iterator[object], PageWait] | None:
+    """Run a copy of the query up to its first miss, which starts the disk's reads. Return the copy and its wait."""
     if query.rehearse is None:
         return None
     # The query meets the same error when it has its turn, and reports it then.
     with suppress(Exception):
         steps = query.rehearse()
         if isinstance(wait := next(filter(None, steps), None), PageWait):
-            query.rehearsal = steps
-            return wait
+            return steps, wait
     query.rehearse = None
     return None
 
