@@ -118,7 +118,7 @@ class AccountHistory:
 
     def last_account_rows(self, accounts: Sequence[int], *, last: int, time: int) -> Slices[list[AccountRow | None]]:
         """Return each account's newest row with a number below `last` and a timestamp of at most `time`, or None."""
-        found = list[AccountRow | None]()
+        found: list[AccountRow | None] = []
         time = min(time, TIME_MAX)
         end = min(bisect_right(self._sealed.firsts, last - 1, 0, len(self._sealed)), self._floors.end_until(time))
         # The segments that are left to search for each account, newest first.

@@ -174,8 +174,8 @@ class SealedFiles:
     def find(self, ids: Sequence[str]) -> Slices[Mapping[str, LedgerRow | FailedId]]:
         return self._find_if_partial(ids) if self._archive.sealed.missing else self._reader.find(ids)
 
-    def try_untargeted(self, id_: str) -> LedgerRow | None:
-        return self._reader.try_untargeted(id_)
+    def try_find(self, id_: str) -> tuple[LedgerRow, TargetTotals | None] | None:
+        return self._reader.try_find(id_)
 
     def _find_if_partial(self, ids: Sequence[str]) -> Slices[dict[str, LedgerRow | FailedId]]:
         sealed = self._archive.sealed

@@ -3,7 +3,7 @@ from raftpay.history.index cimport lookup_reader, read_cache, run_reader
 from raftpay.ledger.query cimport account_walk
 
 cdef long TARGETED, _FLAGS, _LINK, _TARGET_ID, MISSES_MAX, _KEYS_PER_SLICE
-cdef object ORDINALS_MAX, _ID_KEY, _TARGET_KEY, LedgerRow, _ALL_ORDINALS, partial, replace
+cdef object ORDINALS_MAX, _ID_KEY, _TARGET_KEY, LedgerRow, _ALL_ORDINALS, _NO_TOTALS, partial, replace
 
 @cython.final
 cdef class RowReader:
@@ -13,7 +13,9 @@ cdef class RowReader:
     cpdef dict _found_by(self, search, ids)
     cpdef try_read(self, work)
     @cython.locals(search=run_reader.KeySearch, hits=list)
-    cpdef _untargeted(self, str id_)
+    cpdef _find_one(self, str id_)
+    @cython.locals(lookup=lookup_reader.LookupFile, place=long, record=bytes)
+    cpdef tuple _effect_of(self, ordinal)
     @cython.locals(lookup=lookup_reader.LookupFile)
     cpdef row(self, number, long place)
     @cython.locals(lookup=lookup_reader.LookupFile, misses=read_cache.Misses)

@@ -39,6 +39,7 @@ _KEYS_PER_SLICE: Final = 128
 # The total of a transfer's refunds is cached once there are at least this many of them.
 _MANY_REFUNDS: Final = 4
 _ALL_ORDINALS: Final = range(2**62)
+_NO_TOTALS: Final = TargetTotals()
 _ordinal_of_hit: Final = itemgetter(1)
 
 
@@ -130,10 +131,10 @@ class RowReader:
             found.update((yield from self.read(partial(self._found_by, search, part), search)))
         return found
 
-    def try_untargeted(self, id_: str) -> LedgerRow | None:
-        return self.try_read(partial(self._untargeted, id_))
+    def try_find(self, id_: str) -> tuple[LedgerRow, TargetTotals | None] | None:
+        return self.try_read(partial(self._find_one, id_))
 
-    def _untargeted(self, id_: str) -> LedgerRow | None:
+    def _find_one(self, id_: str) -> tuple[LedgerRow, TargetTotals | None] | None:
         search = run_reader.KeySearch(self._index, _ID_KEY, [id_.encode()], _ALL_ORDINALS, 1)
         hits = search.try_hits()
         if not hits:
@@ -145,9 +146,14 @@ class RowReader:
         if row is None or row.id != id_:
             return None
         later = range(ordinal, _ALL_ORDINALS.stop)
-        search = run_reader.KeySearch(self._index, _TARGET_KEY, [row.row.to_bytes(8, "little")], later, 1)
+        search = run_reader.KeySearch(self._index, _TARGET_KEY, [row.row.to_bytes(8, "little")], later, 2)
         hits = search.try_hits()
-        return row if hits is not None and not hits else None
+        if hits is None or len(hits) > 1:
+            return row, None
+        if not hits:
+            return row, _NO_TOTALS
+        link, flags, amount = self._effect_of(hits[0][1])
+        return row, TargetTotals(flags, amount) if flags & TARGETED and link == row.row else None
 
     def _found_by(self, search: run_reader.KeySearch, ids: Sequence[str]) -> dict[str, LedgerRow | FailedId]:
         found: dict[str, LedgerRow | FailedId] = {}
@@ -217,7 +223,7 @@ class RowReader:
             work = partial(self._archive.read_cache.each, self._effect_of, ordinals[first : first + _KEYS_PER_SLICE])
             for link, flags, amount in (yield from self.read(work)):
                 if flags & TARGETED and link in rows:
-                    totals[link] = totals.get(link, TargetTotals()).plus(flags, amount)
+                    totals[link] = totals.get(link, _NO_TOTALS).plus(flags, amount)
 
     def _effect_of(self, ordinal: int) -> tuple[int, int, int]:
         """Return the link, the flags and the amount of a row, or zeros if the ordinal is that of a refused id."""

@@ -50,7 +50,7 @@ def spendable(balance: int, debits_pending: int, overdraft_limit: int) -> int:
     return balance - debits_pending + overdraft_limit
 
 
-class AccountRecord(Struct, frozen=True):
+class AccountRecord(Struct, frozen=True, gc=False):
     """The current state of an account. Amounts are in minor units, and created_at is in nanoseconds since the epoch.
 
     overdraft_limit: the current limit, which an operator may have changed since the account was opened. An account

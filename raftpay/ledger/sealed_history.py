@@ -80,7 +80,7 @@ class TargetTotals(Struct, frozen=True, gc=False):
         return TargetTotals(self.flags | flags, self.amount + amount)
 
 
-class RowQuery(Struct, frozen=True):
+class RowQuery(Struct, frozen=True, gc=False):
     """Selects transfers from the rows [first, last). A filter that is None matches everything.
 
     Expiries and notes never match.
@@ -180,7 +180,7 @@ class BalancedColumns:
 _FIELDS: Final = {name: place for place, name in enumerate(LedgerRow.__struct_fields__)}
 
 
-class AccountRows(Struct, frozen=True):
+class AccountRows(Struct, frozen=True, gc=False):
     """The result of scanning part of one account's history: the rows that matched, and where to continue."""
 
     rows: list[LedgerRow]
@@ -212,11 +212,11 @@ class SealedHistory(Protocol):
     def find(self, ids: Sequence[str]) -> Slices[Mapping[str, LedgerRow | FailedId]]:
         """Return the row or refusal stored under each id, omitting unknown ids. Yields after every few file reads."""
 
-    def try_untargeted(self, id_: str) -> LedgerRow | None:
-        """Return the row with this id, if it is found without a wait and no stored row targets it.
+    def try_find(self, id_: str) -> tuple[LedgerRow, TargetTotals | None] | None:
+        """Return the row with this id and the totals of all stored rows that target it, if that needs no wait.
 
-        None says nothing about the id. `find` and `targeting` give the same answer in every case, but take longer. Call
-        this only if there is a segment.
+        None says nothing about the id, and the totals may be None too. `find` and `targeting` answer in every case, but
+        take longer. Call this only if there is a segment.
         """
 
     def targeting(self, rows: Sequence[int], *, end: int) -> Slices[Mapping[int, TargetTotals]]:

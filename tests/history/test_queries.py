@@ -13,7 +13,7 @@ from raftpay.history.index import run_reader
 from raftpay.history.index.key_index import KeyIndex
 from raftpay.history.index.keys import KeyHasher
 from raftpay.history.verification import check_derived
-from raftpay.ledger.sealed_history import FailedId, RowQuery
+from raftpay.ledger.sealed_history import FailedId, RowQuery, TargetTotals
 from raftpay.ledger.slices import run_slices
 from raftpay.storage.disk import RealDisk
 from tests.history.histories import PLAIN, REFERENCES, run
@@ -53,9 +53,11 @@ def test_so_it_is_from_real_files(tmp_path, monkeypatch, seed, mask):
 
         for id_ in pair.plain.by_id:
             assert (found := run_slices(pair.files.find([id_]))) == run_slices(pair.plain.find([id_]))
-            if row := pair.files.try_untargeted(id_):
+            if at_once := pair.files.try_find(id_):
+                row, totals = at_once
                 assert found == {id_: row}
-                assert not run_slices(pair.plain.targeting([row.row], end=2**62))
+                expected = run_slices(pair.plain.targeting([row.row], end=2**62))
+                assert totals in (None, expected.get(row.row, TargetTotals()))
         for row in range(end := len(pair.plain.movements)):
             totals = run_slices(pair.plain.targeting([row], end=end))
             assert run_slices(pair.files.targeting([row], end=end)) == totals

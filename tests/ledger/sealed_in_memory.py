@@ -98,7 +98,7 @@ class SealedInMemory:
         yield
         return {id_: self.by_id[id_] for id_ in ids if id_ in self.by_id}
 
-    def try_untargeted(self, id_: str) -> None:
+    def try_find(self, id_: str) -> None:
         """Every read waits here, so that tests can apply commands meanwhile."""
 
     def targeting(self, rows: Sequence[int], *, end: int) -> Slices[dict[int, TargetTotals]]:

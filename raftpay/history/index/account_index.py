@@ -52,6 +52,10 @@ class AccountSegmentIndex(RunSet):
 
         Call this within `ReadCache.do`.
         """
+        # Callers seldom read to the end, and it takes long to close a generator that has not ended.
+        return self._in_runs(account, numbers) if self.runs else iter(numbers)
+
+    def _in_runs(self, account: int, numbers: range) -> Iterator[int]:
         for run in self.runs[:: numbers.step]:
             span = run.segments[:: numbers.step]
             # `numbers[start:stop]` are the segments that this file covers. The step is 1 or -1. No file covers the

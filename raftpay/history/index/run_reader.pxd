@@ -3,7 +3,7 @@ from raftpay.history.index cimport read_cache
 from raftpay.native cimport c_loops as loops
 
 cdef long MISSES_MAX, OFFSETS_START, PAGE_ENTRIES
-cdef long _ALL_SEGMENTS
+cdef long _ALL_SEGMENTS, _FEW_KEYS
 cdef object _ID, family_of
 
 @cython.final

@@ -26,6 +26,8 @@ from raftpay.storage.disk import DiskFile
 # loads the next `_LOADED_PAGES` pages of the filter into memory.
 _MANY_KEYS: Final = 128
 _LOADED_PAGES: Final = 128
+# Up to this many keys are tested one by one, which takes less time than the set-up of `sift`.
+_FEW_KEYS: Final = 8
 _ID: Final = KeyKind.ID
 _ALL_SEGMENTS: Final = 2**62
 
@@ -150,11 +152,14 @@ class KeySearch:
             if self._is_possible(run, 0) and (run is self.likely or run.passes(self._hashes[0])):
                 self._add_hits(hits, run, 0)
             return hits
-        possible = array("q", [index for index in range(len(self._keys)) if self._is_possible(run, index)])
+        possible = [index for index in range(len(self._keys)) if self._is_possible(run, index)]
+        is_sifted = len(possible) > _FEW_KEYS
         misses = read_cache.Misses(MISSES_MAX)
-        for passed in run.sift(array("Q", self._hashes), possible):
+        candidates = run.sift(array("Q", self._hashes), array("q", possible)) if is_sifted else possible
+        for index in candidates:
             try:
-                self._add_hits(hits, run, passed)
+                if is_sifted or run.passes(self._hashes[index]):
+                    self._add_hits(hits, run, index)
             except WouldWaitError as error:
                 misses.add(error)
         misses.check()

@@ -18,6 +18,7 @@ from raftpay.ledger.fields import decode_metadata
 from raftpay.ledger.query import id_order
 from raftpay.ledger.query.account_index import AccountIndex, hashes_of
 from raftpay.ledger.query.id_order import IdOrder
+from raftpay.ledger.query.reply_records import account_record
 from raftpay.ledger.records import AccountRecord, AccountsQuery
 from raftpay.ledger.slices import LongWork, Slices
 from raftpay.ledger.tables.account_details import Details
@@ -68,7 +69,9 @@ class AccountLister:
         # A full page may not have used all of `rows`, so the next page begins right after its last account.
         if len(sizes) == query.limit or sum(sizes.values()) > self._metadata_max:
             end = max(sizes) + 1
-        return [self._accounts.record(row, known.get(row)) for row in sizes], end if end < len(self._accounts) else None
+        return [account_record(self._accounts, row, known.get(row)) for row in sizes], end if end < len(
+            self._accounts
+        ) else None
 
     def _accounts_to_scan(self, query: AccountsQuery, first: int) -> Slices[tuple[list[int], int]]:
         """Return the accounts from `first` on that a page must look at, and the number at which that scan ends.
@@ -125,7 +128,7 @@ class AccountLister:
             for row, length in chosen.items():
                 if len(records) == limit or size > self._metadata_max:
                     return records, row
-                records.append(self._accounts.record(row, known.get(row)))
+                records.append(account_record(self._accounts, row, known.get(row)))
                 size += length
             if len(rows) <= CANDIDATES_MAX:
                 return records, None

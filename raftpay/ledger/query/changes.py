@@ -42,6 +42,7 @@ from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
 from raftpay.ledger.legacy_audit_text import try_account_action
 from raftpay.ledger.query.history import RowHistory
 from raftpay.ledger.query.queries import METADATA_PER_PAGE_MAX, Queries, is_shown, transaction_of
+from raftpay.ledger.query.reply_records import account_record
 from raftpay.ledger.records import AccountRecord, BalanceRecord, Change, ChangePage, PendingStatus, TransferRecord
 from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.sealed_history import BalancedColumns, BalancedRow
@@ -571,7 +572,7 @@ class _Page:
 
     def _opening(self, account: int, details: Details, first_action_time: int, *, is_linked: bool) -> Change:
         """Build the event of an account's opening, with the account as it was then."""
-        now = self._accounts.record(account, details)
+        now = account_record(self._accounts, account, details)
         record: AccountRecord = replace(
             now,
             overdraft_limit=self._accounts.first_limit(account),

@@ -65,7 +65,7 @@ class EmptySealedHistory:
         yield from ()
         return {}
 
-    def try_untargeted(self, id_: str) -> LedgerRow | None:
+    def try_find(self, id_: str) -> tuple[LedgerRow, TargetTotals | None] | None:
         return None
 
     def targeting(self, rows: Sequence[int], *, end: int) -> Slices[Mapping[int, TargetTotals]]:
@@ -354,12 +354,12 @@ class RowHistory(RowFinder):
         """
         tables = self._tables
         transfers = tables.transfers
-        newest_rows = dict[str, LedgerRow]()
+        newest_rows: dict[str, LedgerRow] = {}
         if not tables.uses_cards:
             return newest_rows
         # A changed hold has rows "ID 1", "ID 2", and so on. For each hold, track the highest number known to exist, and
         # the lowest known not to exist (0 until one is found).
-        bounds = dict[str, tuple[int, int]]()
+        bounds: dict[str, tuple[int, int]] = {}
         for hold in rows:
             is_old_hold = hold.flags & PENDING and hold.row < transfers.firsts[0]
             if not is_old_hold or is_successor(hold.flags):
@@ -472,11 +472,13 @@ class RowHistory(RowFinder):
 
     def last_account_row(self, account: int, time: int) -> Slices[AccountRow | None]:
         """Return the account's last row at or before `time`, which may be an expiry, or None if there is none."""
-        recent = self._recent.last_account_row(account, time=time)
-        base = self._tables.transfers.base
-        if recent is not None or base == self._tables.transfers.first_number:
+        transfers = self._tables.transfers
+        oldest_times = transfers.blocks[0].timestamps
+        is_before_memory = oldest_times and time < oldest_times[0] and not transfers.is_out_of_order
+        recent = None if is_before_memory else self._recent.last_account_row(account, time=time)
+        if recent is not None or transfers.base == transfers.first_number:
             return recent
-        return (yield from self._sealed.last_account_rows([account], last=base, time=time))[0]
+        return (yield from self._sealed.last_account_rows([account], last=transfers.base, time=time))[0]
 
 
 def transfers_in(requests: Sequence[object]) -> list[Transfer]:

@@ -25,16 +25,18 @@ from raftpay.ledger.query.account_walk import account_rows
 from raftpay.ledger.query.history import RowHistory
 from raftpay.ledger.query.id_order import IdOrder
 from raftpay.ledger.query.receipts import stored_receipts
-from raftpay.ledger.query.report_queries import PartialSum, value_page
-from raftpay.ledger.query.row_finder import ROWS_PER_SLICE
-from raftpay.ledger.query.transfer_records import (
+from raftpay.ledger.query.reply_records import (
+    FoundRecords,
     Keep,
     TransferLookup,
+    account_records,
     listed_records,
     lookup_record,
     statuses_among,
     transfer_record,
 )
+from raftpay.ledger.query.report_queries import PartialSum, value_page
+from raftpay.ledger.query.row_finder import ROWS_PER_SLICE
 from raftpay.ledger.query.transfer_status import HoldState, TransferStatusReader, related_ids
 from raftpay.ledger.records import (
     QUERY_LIMIT_MAX,
@@ -194,9 +196,7 @@ class Queries:
 
     def lookup_accounts(self, ids: Sequence[str], details: Mapping[int, Details]) -> list[AccountRecord | None]:
         """Return the accounts as they are now. `details` is what `account_details` has returned for them."""
-        accounts = self._tables.accounts
-        rows = map(accounts.rows.get, ids)
-        return [None if row is None else accounts.record(row, details.get(row)) for row in rows]
+        return account_records(self._tables.accounts, ids, details)
 
     def has_account(self, account_id: str) -> bool:
         return account_id in self._tables.accounts.rows
@@ -225,12 +225,13 @@ class Queries:
         """
         return self._lookup.records(ids, keep, with_metadata)
 
-    def try_payment(self, transfer_id: str) -> TransferRecord | None:
-        """Return what `lookup_transfers` would, if this is a posted transfer without refunds that needs no wait.
+    def try_transfers(self, ids: Sequence[str]) -> FoundRecords | None:
+        """Look up a few transfers in a fraction of the time of `lookup_transfers`, if all are found without a wait.
 
-        Most lookups are of that kind, and this answers them in a third of the time. For any other id it returns None.
+        None says nothing about the ids. If a hold's state or a refunded amount takes more work, the records come with a
+        generator that completes them. Start it before another command is applied.
         """
-        return self._lookup.try_payment(transfer_id)
+        return self._lookup.try_records(ids)
 
     def open_holds(self, query: HoldsQuery, prefix: str = "") -> Slices[Page[TransferRecord]]:
         """Return a page of open holds. A hold that changes between two pages may appear on both."""

@@ -3,7 +3,7 @@
 A refund is a reversal of a payment, and can be reversed in turn. Level 1 is the payment's refunds, level 2 is their
 reversals, and so on. The *reversed refunds* are level 2, minus level 3, plus level 4, and so on. For example, if 30 is
 refunded, 10 of that is reversed, and 4 of those 10 is reversed again, the reversed refunds are 6. history.py and
-transfer_records.py use this to find a transfer's net refund, which here is 24. Transfers are identified by their row
+reply_records.py use this to find a transfer's net refund, which here is 24. Transfers are identified by their row
 numbers.
 """
 
@@ -39,6 +39,8 @@ class RefundReader:
         sign = 1
         # Deeper levels are ignored to bound the work. LEVELS_MAX is odd, so that can only overstate the net refund.
         for _ in range(LEVELS_MAX - 1):
+            if not level:
+                break
             targets = list(level)
             level = {}
             for first in range(0, len(targets), _ROWS_PER_SLICE):
@@ -50,7 +52,7 @@ class RefundReader:
 
     def _reversals_of(self, targets: Sequence[int]) -> Slices[dict[int, int]]:
         """Return the amount of each reversal of the target rows, keyed by the reversal's row number."""
-        amounts = dict[int, int]()
+        amounts: dict[int, int] = {}
         sealed_end = min(self._blocks[0].first, self._end)
         if old := [row for row in targets if row < sealed_end]:
             # `targeting` leaves out the rows that nothing on disk targets, so only the others are searched.
@@ -70,7 +72,7 @@ class RefundReader:
 
     def _sealed_reversals_of(self, target: int, end: int) -> Slices[dict[int, int]]:
         """Return the amounts of one target's reversals on disk before the row number `end`, keyed by row number."""
-        amounts = dict[int, int]()
+        amounts: dict[int, int] = {}
         first = target + 1
         while first < end:
             page = yield from self._sealed.rows(RowQuery(first, end, _ROWS_PER_SLICE, target=target), self._currencies)

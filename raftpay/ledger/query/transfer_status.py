@@ -23,7 +23,7 @@ from raftpay.ledger.query.history import RowHistory
 from raftpay.ledger.records import PendingStatus, TransferRecord
 from raftpay.ledger.reports import RELATED_MAX
 from raftpay.ledger.row import LedgerRow, RowColumns
-from raftpay.ledger.sealed_history import RowQuery
+from raftpay.ledger.sealed_history import RowQuery, TargetTotals
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.system_rows import captured_before, hold_id
 from raftpay.ledger.tables.holds import PENDING_OPEN, POSTED, STATUS_NAMES, VOIDED, expiry_of, status_after
@@ -43,6 +43,12 @@ class HoldState(NamedTuple):
         """Derive a hold's state from its newest row. `posted` is the amount that its final post moved, if any."""
         remaining = newest.amount if status == PENDING_OPEN else 0
         return cls(STATUS_NAMES[status], captured_before(newest) + posted, remaining, expiry_of(newest))
+
+    @classmethod
+    def ended(cls, newest: LedgerRow, ending: TargetTotals) -> "HoldState":
+        """Derive a hold's state from its newest row, and from the post, void or expiry that ended that row."""
+        status = status_after(ending.flags)
+        return cls.of(newest, status, ending.amount if status == POSTED else 0)
 
     def applied_to(self, record: TransferRecord) -> TransferRecord:
         status, captured, remaining, expires_at = self
@@ -92,8 +98,7 @@ class TransferStatusReader:
         states = {}
         for id_, row in newest.items():
             if ending := endings.get(row.row):
-                status = status_after(ending.flags)
-                states[id_] = HoldState.of(row, status, ending.amount if status == POSTED else 0)
+                states[id_] = HoldState.ended(row, ending)
             else:
                 states[id_] = HoldState.of(row, statuses[row.row] or PENDING_OPEN)
         return states

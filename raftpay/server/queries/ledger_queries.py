@@ -75,8 +75,10 @@ def _lookup(ledger: Ledger, context: QueryContext, request: protocol.LookupReque
 
 
 def _transfers(ledger: Ledger, context: QueryContext, request: protocol.LookupRequest) -> object:
-    if len(request.ids) == 1 and (payment := ledger.queries.try_payment(request.ids[0])) is not None:
-        return [payment if not context.prefix or is_visible_to(payment, context.prefix) else None]
+    if (found := ledger.queries.try_transfers(request.ids)) is not None:
+        records, completion = found
+        if not context.prefix or all(is_visible_to(record, context.prefix) for record in records):
+            return completion or records
     return _lookup(ledger, context, request).transfers()
 
 

@@ -1,28 +1,79 @@
-"""Turns rows into the records of replies, and looks such records up by id.
+"""Turns accounts and rows into the records of replies, and looks such records up by id.
 
-Every query that returns a transfer builds it with `transfer_record`.
+Every query builds an account with `account_record`, and a transfer with `transfer_record`.
 """
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from typing import Final
 
 from msgspec.structs import astuple, replace
 
 from raftpay.ledger.days import date_of
 from raftpay.ledger.fields import decode_metadata
-from raftpay.ledger.flags import ADJUST, ENDING, KEEP_REST, NOTE, PENDING, VOID
+from raftpay.ledger.flags import ADJUST, CLOSED, ENDING, FROZEN, KEEP_REST, NOTE, PENDING, VOID
 from raftpay.ledger.query.history import RowHistory
 from raftpay.ledger.query.refund_reader import RefundReader
-from raftpay.ledger.query.transfer_status import TransferStatusReader
-from raftpay.ledger.records import PendingStatus, SentRecord, TransferRecord
+from raftpay.ledger.query.transfer_status import HoldState, TransferStatusReader
+from raftpay.ledger.records import AccountRecord, PendingStatus, SentRecord, TransferRecord
 from raftpay.ledger.row import LedgerRow
+from raftpay.ledger.sealed_history import TargetTotals
 from raftpay.ledger.slices import Slices
+from raftpay.ledger.tables.account_details import Details
 from raftpay.ledger.tables.accounts import Accounts
 from raftpay.ledger.tables.holds import STATUS_NAMES, status_after
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.types import AUDIT_ACCOUNT
 
 Keep = Callable[[TransferRecord], TransferRecord | None]
+# Some records, and None if they are complete, or else a generator that returns the complete ones.
+FoundRecords = tuple[list[TransferRecord], Slices[list[TransferRecord]] | None]
+
+# Up to this many ids are found sooner one by one than together.
+_FEW_IDS: Final = 8
+_NO_TOTALS: Final = TargetTotals()
+
+
+def account_record(accounts: Accounts, number: int, details: Details | None) -> AccountRecord:
+    """Build the record of an account as it is now.
+
+    `details` is its reference and first metadata, from `AccountDetails.read`. Without them, this may block on the disk.
+    """
+    reference, metadata = details or accounts.details.of(number)
+    changed = accounts.changed_metadata.get(number)
+    if changed is not None:
+        metadata = changed
+    return AccountRecord(
+        accounts.ids.text(number),
+        accounts.currencies.text(number),
+        accounts.codes[number],
+        reference,
+        accounts.flags[number],
+        accounts.limits[number],
+        accounts.status(number) if accounts.guards[number] & (CLOSED | FROZEN) else "open",
+        accounts.created_at[number],
+        accounts.debits_pending[number],
+        accounts.debits_posted[number],
+        accounts.credits_pending[number],
+        accounts.credits_posted[number],
+        decode_metadata(metadata) if metadata else {},
+        accounts.callers.text(number),
+    )
+
+
+def account_records(
+    accounts: Accounts, ids: Sequence[str], details: Mapping[int, Details]
+) -> list[AccountRecord | None]:
+    """Implement `Queries.lookup_accounts`."""
+    number_of = accounts.rows.get
+    records: list[AccountRecord | None] = []
+    for id_ in ids:
+        number = number_of(id_)
+        if number is None:
+            records.append(None)
+        else:
+            records.append(account_record(accounts, number, details.get(number) if details else None))
+    return records
 
 
 def transfer_record(accounts: Accounts, row: LedgerRow, status: PendingStatus, refunded: int | None) -> TransferRecord:
@@ -35,14 +86,13 @@ def transfer_record(accounts: Accounts, row: LedgerRow, status: PendingStatus, r
         _, id_, debit, credit, amount, timestamp, code, flags, reference, _, target_id, _, timeout_s, caller, metadata,
         transaction_id, value_date, hold_total, _,
     ) = astuple(row)[:19]  # fmt: skip
-    ids = accounts.ids
-    debit_account = ids[debit]
+    debit_account = accounts.ids.text(debit)
     return SentRecord(
         id_,
         debit_account,
-        ids[credit],
+        accounts.ids.text(credit),
         amount,
-        accounts.currencies[debit],
+        accounts.currencies.text(debit),
         code,
         reference,
         flags,
@@ -71,6 +121,11 @@ def listed_records(accounts: Accounts, rows: Sequence[LedgerRow], statuses: Mapp
     return records
 
 
+def _is_final(flags: int) -> bool:
+    """Return whether a row with these flags ends a hold for good. An adjustment or a partial capture does not."""
+    return flags & ENDING != 0 and not flags & (KEEP_REST | ADJUST)
+
+
 def statuses_among(rows: Sequence[LedgerRow]) -> tuple[dict[int, int], list[LedgerRow]]:
     """Return the statuses of the holds that these rows end, by row number, and the other holds among the rows."""
     statuses = {}
@@ -79,8 +134,7 @@ def statuses_among(rows: Sequence[LedgerRow]) -> tuple[dict[int, int], list[Ledg
         flags = row.flags
         if flags & PENDING:
             holds.append(row)
-        # After an adjustment or a partial capture the hold goes on, so that row does not tell its status.
-        elif flags & ENDING and not flags & (KEEP_REST | ADJUST):
+        elif _is_final(flags):
             statuses[row.link] = status_after(flags)
     return statuses, [hold for hold in holds if hold.row not in statuses]
 
@@ -103,20 +157,47 @@ class TransferLookup:
         self._sealed = history.sealed
         self._holds = holds
 
-    def try_payment(self, id_: str) -> TransferRecord | None:
-        """Implement `Queries.try_payment`."""
+    def try_records(self, ids: Sequence[str]) -> FoundRecords | None:
+        """Implement `Queries.try_transfers`."""
+        if len(ids) > _FEW_IDS:
+            return None
+        records = []
+        incomplete = []
+        for id_ in ids:
+            found = self._try_find(id_)
+            if found is None:
+                return None
+            row, on_disk = found
+            flags = row.flags
+            if flags == NOTE:
+                return None
+            record = lookup_record(self._tables.accounts, row)
+            if on_disk is None:
+                incomplete.append(row)
+            elif flags & PENDING:
+                if _is_final(on_disk.flags):
+                    record = HoldState.ended(row, on_disk).applied_to(record)
+                else:
+                    incomplete.append(row)
+            elif on_disk.flags or self._tables.transfers.reversed_amounts.in_memory(row.row):
+                incomplete.append(row)
+            records.append(record)
+        return records, self._completed(records, incomplete) if incomplete else None
+
+    def _try_find(self, id_: str) -> tuple[LedgerRow, TargetTotals | None] | None:
+        """Do what `SealedHistory.try_find` does, but look in memory first. No stored row counts for a row there."""
         transfers = self._tables.transfers
         number = transfers.rows.get(id_)
-        if number is None and not transfers.base_segment:
-            return None
-        row = self._sealed.try_untargeted(id_) if number is None else transfers.ledger_row(number)
+        if number is not None:
+            return transfers.ledger_row(number), _NO_TOTALS
+        found = self._sealed.try_find(id_) if transfers.base_segment else None
         # The disk can be ahead of the ledger, whose rows from `firsts[0]` on are all in memory.
-        if row is None or (number is None and row.row >= transfers.firsts[0]):
-            return None
-        flags = row.flags
-        if flags & (PENDING | VOID | NOTE) or transfers.reversed_amounts.in_memory(row.row):
-            return None
-        return transfer_record(self._tables.accounts, row, "", 0)
+        return None if found is None or found[0].row >= transfers.firsts[0] else found
+
+    def _completed(self, records: list[TransferRecord], incomplete: list[LedgerRow]) -> Slices[list[TransferRecord]]:
+        by_id = {record.id: record for record in records}
+        yield from self.complete(incomplete, by_id)
+        return [by_id[record.id] for record in records]
 
     def records(self, ids: Sequence[str], keep: Keep, with_metadata: bool) -> Slices[list[TransferRecord | None]]:
         """Implement `Queries.lookup_transfers`."""
