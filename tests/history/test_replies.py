@@ -9,6 +9,7 @@ from random import Random
 import pytest
 from msgspec import DecodeError, msgpack, structs
 
+from raftpay import native
 from raftpay.errors import StorageError
 from raftpay.history.archive import Archive
 from raftpay.history.index import read_cache
@@ -194,6 +195,23 @@ def test_an_old_payment_has_its_refunds_even_if_it_is_asked_for_twice(node, refu
 
     for _ in range(2):
         assert [one.refunded for one in node.ledger.lookup_transfers(["paid", "paid"])] == [2 * refunds] * 2
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_the_shortcut_for_a_few_ids_answers_like_the_general_lookup(node, story, count):
+    ids = [one.id + suffix for one in story.made for suffix in ("", " 1")]
+    ids = [record.id for record in node.kept.lookup_transfers(ids) if record]
+    ways = set()
+    for first in range(len(ids)):
+        asked = [*ids[first : first + count], ids[first]][-count:]
+        expected = node.ledger.lookup_transfers(asked)
+        if (found := node.ledger.queries.try_transfers(asked)) is not None:
+            records, completion = found
+            assert msgpack.encode(run_slices(completion) if completion else records) == msgpack.encode(expected)
+            ways.add((bool(expected[0].pending_status), completion is None))
+
+    # Holds and payments were both answered at once, and both had to be completed.
+    assert len(ways) == 4 or not native.IS_COMPILED
 
 
 @pytest.mark.parametrize("ids", [["file"], ["file", "file"]])
