@@ -1,4 +1,7 @@
 cimport cython
+from raftpay.ledger.row_cells cimport RowCells
+from raftpay.ledger.tables.row_store cimport RowStore
+from raftpay.native cimport cells
 
 cdef long EXPIRY, NOTE
 cdef object AccountRows, bisect_left, replace
@@ -18,6 +21,8 @@ cdef class AccountWalk:
     cdef void assume_match(self) noexcept
     cdef result(self, next_row)
 
+@cython.locals(columns=RowCells)
+cdef int _prefetch(RowStore transfers, long number) except -1
 @cython.locals(walk=AccountWalk, start=long, end=long, step=long, position=long, block_first=long, block_end=long)
 @cython.locals(number=long)
 cdef _recent_rows(tables, long account, query, long looked_at_max)

@@ -13,6 +13,8 @@ from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.sealed_history import AccountRows, Balances, RowQuery, SealedHistory
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.tables.ledger_tables import LedgerTables
+from raftpay.ledger.tables.row_store import RowStore
+from raftpay.native import cells
 
 
 class AccountWalk:
@@ -95,6 +97,12 @@ def joined_rows(earlier: AccountRows, later: AccountRows) -> AccountRows:
     return AccountRows(earlier.rows + later.rows, earlier.balances + later.balances, looked_at, later.next_row)
 
 
+def _prefetch(transfers: RowStore, number: int) -> None:
+    """Give hints for reading a row. Otherwise each of its columns would wait for memory in turn."""
+    columns = transfers.cells_of(number)
+    columns.prefetch_cells(transfers.place_in(columns, number))
+
+
 def _recent_rows(tables: LedgerTables, account: int, query: RowQuery, looked_at_max: int) -> AccountRows:
     """Return the account's rows in memory that match the query. A *position* is an index into its history there."""
     walk = AccountWalk(account, query, looked_at_max)
@@ -108,6 +116,8 @@ def _recent_rows(tables: LedgerTables, account: int, query: RowQuery, looked_at_
     block_first = block_end = 0
     while start <= position < end and not walk.is_full():
         number = numbers[position]
+        if cells.HAS_HINTS and start <= position + step < end:
+            _prefetch(transfers, numbers[position + step])
         if not block_first <= number < block_end:
             block = transfers.block_of(number)
             block_first = block.first
