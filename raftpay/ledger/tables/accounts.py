@@ -1,5 +1,4 @@
-"""The table of accounts: its views, its stored form, and the records of single accounts. account_store.py has the
-columns.
+"""The table of accounts: its views, its stored form, and single accounts. account_store.py has the columns.
 
 In this module, `row` always means an account's number. Only `first_rows` refers to the ledger's rows, which are its
 transfers, expiries and notes (row.py).
@@ -11,9 +10,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from raftpay.ledger.fields import decode_metadata
 from raftpay.ledger.flags import CLOSED, FROZEN
-from raftpay.ledger.records import AccountRecord, AccountStatus
+from raftpay.ledger.records import AccountStatus
 from raftpay.ledger.tables.account_columns import (
     pack_numbers,
     pack_texts,
@@ -21,7 +19,6 @@ from raftpay.ledger.tables.account_columns import (
     unpack_numbers,
     unpack_texts,
 )
-from raftpay.ledger.tables.account_details import Details
 from raftpay.ledger.tables.account_store import AccountStore
 from raftpay.ledger.tables.account_views import AccountsView, SavedValues
 
@@ -144,28 +141,3 @@ class Accounts(AccountStore):
         if guards & CLOSED:
             return "closed"
         return "frozen" if guards & FROZEN else "open"
-
-    def record(self, row: int, details: Details | None = None) -> AccountRecord:
-        """Return the account as it is now.
-
-        `details` is its reference and first metadata, from `AccountDetails.read`. Without them, this may block on the
-        disk.
-        """
-        reference, metadata = details or self.details.of(row)
-        changed = self.changed_metadata.get(row)
-        return AccountRecord(
-            id=self.ids[row],
-            currency=self.currencies[row],
-            code=self.codes[row],
-            reference=reference,
-            flags=self.flags[row],
-            overdraft_limit=self.limits[row],
-            status=self.status(row),
-            created_at=self.created_at[row],
-            debits_pending=self.debits_pending[row],
-            debits_posted=self.debits_posted[row],
-            credits_pending=self.credits_pending[row],
-            credits_posted=self.credits_posted[row],
-            metadata=decode_metadata(metadata if changed is None else changed),
-            by=self.callers[row],
-        )
