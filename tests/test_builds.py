@@ -159,3 +159,14 @@ def test_an_extension_is_named_after_all_that_went_into_it(tmp_path: Path, chang
 
     after = hatch_build.Sources(tmp_path).extensions()
     assert [name for name in before if before[name] != after[name]] == ["raftpay.ledger.rules"]
+
+
+def test_a_program_that_outlives_its_build_is_told_to_restart(clone: Path) -> None:
+    sources = hatch_build.Sources(clone)
+    sources.built.mkdir(exist_ok=True)
+    for extension in sources.extensions().values():
+        extension.touch()
+
+    late = run(sys.executable, "-c", f"import raftpay, shutil; shutil.rmtree('{sources.built}'); raftpay.Client")
+
+    assert "raftpay has changed since this program started. Restart it" in late.stderr

@@ -33,7 +33,11 @@ class _ExtensionFinder:
 
     @staticmethod
     def find_spec(name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        return spec_from_file_location(name, _EXTENSIONS[name]) if name in _EXTENSIONS else None
+        if name not in _EXTENSIONS:
+            return None
+        if not _EXTENSIONS[name].exists():
+            raise ImportError(f"cannot import {name}: raftpay has changed since this program started. Restart it")
+        return spec_from_file_location(name, _EXTENSIONS[name])
 
 
 def check_not_stale() -> None:
