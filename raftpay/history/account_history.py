@@ -123,17 +123,8 @@ class AccountHistory:
         end = min(bisect_right(self._sealed.firsts, last - 1, 0, len(self._sealed)), self._floors.end_until(time))
         # The segments that are left to search for each account, newest first.
         left = [range(end - 1, bisect_right(self._sealed.account_ends, account) - 1, -1) for account in accounts]
-
-        def work() -> None:
-            # Only finished scans are recorded, so an attempt that must wait for the disk can be repeated.
-            for place, account in enumerate(accounts[len(found) :], len(found)):
-                chosen = self._index.segments_with(account, left[place])
-                row = self._reader.last_account_row(account, last, time, islice(chosen, _SEGMENTS_PER_SLICE))
-                left[place] = _rest_of(left[place], chosen) if row is None else _NO_SEGMENTS
-                if left[place]:
-                    return
-                found.append(row)
-
+        # In a compiled generator, a nested function would be in a reference cycle with the generator's variables.
+        work = partial(self._find_last_rows, accounts, left, found, last=last, time=time)
         while True:
             yield from self._reader.read(work)
             if self._index.damaged:
@@ -141,6 +132,18 @@ class AccountHistory:
             if len(found) == len(accounts):
                 return found
             yield
+
+    def _find_last_rows(
+        self, accounts: Sequence[int], left: list[range], found: list[AccountRow | None], *, last: int, time: int
+    ) -> None:
+        # Only finished scans are recorded, so an attempt that must wait for the disk can be repeated.
+        for place, account in enumerate(accounts[len(found) :], len(found)):
+            chosen = self._index.segments_with(account, left[place])
+            row = self._reader.last_account_row(account, last, time, islice(chosen, _SEGMENTS_PER_SLICE))
+            left[place] = _rest_of(left[place], chosen) if row is None else _NO_SEGMENTS
+            if left[place]:
+                return
+            found.append(row)
 
     def _report_damage(self) -> None:
         # The answer is still right, because a damaged index file counts as naming all of its segments. Have the node
