@@ -18,10 +18,11 @@ import logging
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import Final
+
+from msgspec import Struct
 
 from raftpay.errors import HistoryMissingError, StorageError
 from raftpay.ledger.slices import DiskJob, LongWork, PageWait, RunJob
@@ -33,8 +34,7 @@ from raftpay.wire.fair_share import FairShare
 logger = logging.getLogger("raftpay.node")
 
 
-@dataclass(slots=True, eq=False)
-class PendingQuery:
+class PendingQuery(Struct, eq=False):
     """A query that is not answered yet. Iterating over `steps` computes its answer."""
 
     call: Call

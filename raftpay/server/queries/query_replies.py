@@ -35,6 +35,7 @@ from raftpay.protocol import (
     HistoryRequest,
     HoldsRequest,
     LedgerClock,
+    LookupRequest,
     Request,
     TransfersRequest,
     ValueDatesRequest,
@@ -48,7 +49,8 @@ _PAGED: Final = HistoryRequest, AccountsRequest, HoldsRequest, TransfersRequest,
 
 def strip_lineage(request: Request, lineage: int) -> Request:
     """Remove the prefix that `with_lineage` added to the request's cursor. Raises CursorLost if data was lost since."""
-    if not isinstance(request, _PAGED) or not request.query.cursor:
+    # Ruling out the most common request first saves five slow tests of `isinstance`.
+    if type(request) is LookupRequest or not isinstance(request, _PAGED) or not request.query.cursor:
         return request
     cursor_lineage, _, cursor = request.query.cursor.rpartition(_LINEAGE_END)
     if cursor_lineage != _lineage_text(lineage):
