@@ -2,7 +2,7 @@ cimport cython
 from raftpay.history.index cimport lookup_reader, read_cache, run_reader
 from raftpay.ledger.query cimport account_walk
 
-cdef long TARGETED, _FLAGS, _LINK, _TARGET_ID, MISSES_MAX, _KEYS_PER_SLICE
+cdef long TARGETED, _CREDIT, _DEBIT, _FLAGS, _LINK, _TARGET_ID, MISSES_MAX, _KEYS_PER_SLICE
 cdef object ORDINALS_MAX, _ID_KEY, _TARGET_KEY, LedgerRow, _ALL_ORDINALS, _NO_TOTALS, partial, replace
 
 @cython.final
@@ -27,11 +27,11 @@ cdef class RowReader:
     @cython.locals(walk=account_walk.AccountWalk, misses=read_cache.Misses)
     cpdef account_rows(self, long account, query, long looked_at_max, numbers)
     @cython.locals(first=long, last=long, is_down=bint, with_balances=bint, start=long, end=long, index=long, place=long)
-    @cython.locals(flags=long)
+    @cython.locals(cells=list, flags=long)
     cdef _walk_segment(
         self, account_walk.AccountWalk walk, lookup_reader.LookupFile lookup, query, read_cache.Misses misses
     )
     @cython.locals(lookup=lookup_reader.LookupFile, start=long, end=long, entry=long, place=long, record=bytes)
     cpdef last_account_row(self, long account, long last, time, numbers)
 
-cdef bint _is_debit(lookup_reader.LookupFile lookup, row, long account) except -1
+cdef bint _is_debit(lookup_reader.LookupFile lookup, list cells, long account) except -1

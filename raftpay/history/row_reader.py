@@ -10,7 +10,7 @@ list of each account's rows (index/lookup_reader.py). A range of rows given as `
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 from operator import itemgetter
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from msgspec.structs import replace
 
@@ -29,6 +29,8 @@ from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.sealed_history import AccountRow, AccountRows, FailedId, RowQuery, TargetTotals
 from raftpay.ledger.slices import Answer, HistoryWait, Slices
 
+_DEBIT: Final = LedgerRow.__struct_fields__.index("debit")
+_CREDIT: Final = LedgerRow.__struct_fields__.index("credit")
 _FLAGS: Final = LedgerRow.__struct_fields__.index("flags")
 _LINK: Final = LedgerRow.__struct_fields__.index("link")
 _TARGET_ID: Final = LedgerRow.__struct_fields__.index("target_id")
@@ -312,17 +314,18 @@ class RowReader:
                 return lookup.first + place
             try:
                 record = lookup.record(place)
-                row = LedgerRow(*lookup.cells(place, record))
+                cells = lookup.cells(place, record)
+                row = LedgerRow(*cells)
                 # The target's id costs another read, maybe in a missing segment. Only a listed transfer shows it.
-                flags = row.flags
-                if flags & TARGETED and not with_balances and walk.is_wanted(row):
+                flags = cells[_FLAGS]
+                if flags & TARGETED and not with_balances and walk.is_wanted(row, flags):
                     row = replace(row, target_id=self._id_of(lookup, row.link))
             except WouldWaitError as error:
                 misses.add(error)
                 walk.assume_match()
                 continue
-            is_debit = _is_debit(lookup, row, walk.account)
-            if walk.look_at(row) and with_balances:
+            is_debit = _is_debit(lookup, cells, walk.account)
+            if walk.look_at(row, flags) and with_balances:
                 walk.balances.append(lookup.balances(record, is_debit))
         return None
 
@@ -349,8 +352,8 @@ class RowReader:
                 entry = (start + end) // 2 if lookup.header.is_ascending else end - 1
             if found is not None:
                 place, record = found
-                row = LedgerRow(*lookup.cells(place, record))
-                return AccountRow(row, lookup.balances(record, _is_debit(lookup, row, account)))
+                cells = lookup.cells(place, record)
+                return AccountRow(LedgerRow(*cells), lookup.balances(record, _is_debit(lookup, cells, account)))
         return None
 
 
@@ -359,9 +362,9 @@ def _hits_of(search: run_reader.KeySearch) -> list[tuple[int, int]]:
     return search.hits()
 
 
-def _is_debit(lookup: lookup_reader.LookupFile, row: LedgerRow, account: int) -> bool:
+def _is_debit(lookup: lookup_reader.LookupFile, cells: list[Any], account: int) -> bool:
     """Return whether the account is the row's debit account. A directory that lists another's row is damaged."""
-    if row.debit == account:
+    if cells[_DEBIT] == account:
         return True
-    lookup.check(row.credit == account)
+    lookup.check(cells[_CREDIT] == account)
     return False

@@ -40,7 +40,7 @@ cpdef sift(const Word[::1] hashes, const Index[::1] places, shape, memory, read)
 cdef class KeyTest:
     cdef Word _id_blocks, _other_blocks, _salt
     cdef Index _first_page
-    cdef bytearray _block
+    cdef object _block
     cdef uint32_t[::1] _words
     @cython.locals(number=Index, start=Index)
     cpdef passes(self, Word fingerprint, memory, read)

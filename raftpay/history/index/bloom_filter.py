@@ -183,9 +183,9 @@ class KeyTest:
 
     def __init__(self, shape: FilterShape) -> None:
         self._id_blocks, self._other_blocks, self._first_page, self._salt = shape
-        # The same block as bytes and as words.
-        self._block = bytearray(_BLOCK_BYTES)
-        self._words = memoryview(self._block).cast("I")
+        # The same block as bytes and as words. Assigning to a bytearray, unlike to its view, makes a second copy.
+        self._block = memoryview(bytearray(_BLOCK_BYTES))
+        self._words = self._block.cast("I")
 
     def passes(self, fingerprint: int, memory: mmap | None, read: Callable[[int, int], bytes]) -> bool | None:
         """Return whether the key passes, or None if its block is corrupt. `read` takes a size and an offset."""

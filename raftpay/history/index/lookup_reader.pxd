@@ -19,6 +19,7 @@ cdef class LookupFile:
     cdef long _row_bytes
     cdef bint _has_uuids
     cdef bytes _heads
+    cdef bytearray _uuid_text
     cdef dict _caller_names, _fields
     cdef list _balances, _constants, _varying
     cdef void check(self, bint is_sound)
@@ -27,6 +28,8 @@ cdef class LookupFile:
     cpdef list cells(self, long place, bytes record)
     cdef void _set_texts(self, list cells, long place, bytes record)
     cpdef str id(self, long place)
+    @cython.locals(text=bytearray, index=long, byte=cython.uchar, offset=long)
+    cdef str _uuid_of(self, bytes data, long start)
     @cython.locals(field=Field)
     cpdef long number(self, str name, bytes record) except? -12345
     @cython.locals(first=long)
@@ -80,5 +83,3 @@ cdef class ColumnarLookup(LookupFile):
 cdef unsigned long _checksum(bytes record, unsigned long seed) except? 0
 @cython.locals(low=long, middle=long)
 cdef long _count_below(bytes data, long count, long width, unsigned long key) except -1
-@cython.locals(text=bytearray, index=long, byte=cython.uchar, offset=long)
-cdef str _uuid_of(bytes data, long start)

@@ -87,6 +87,7 @@ class LookupFile:
         self._row_bytes = header.row_bytes
         self.check(0 <= self._row_bytes <= CONTENT_BYTES)
         self._has_uuids = header.has_uuids
+        self._uuid_text = bytearray(_NO_UUID)
         # The first account of each part of the index from accounts to rows, once they have been read.
         self._heads: bytes | None = None
         # The client names read so far for the column `caller`, by the number under which the rows refer to them.
@@ -138,7 +139,7 @@ class LookupFile:
 
     def cells(self, place: int, record: bytes) -> list[Any]:
         """Return the fields of the row with this record. Its `target_id` is "", because the file does not store it."""
-        cells = list(self._constants)
+        cells = self._constants[:]
         cells[0] = self.first + place
         for field in self._varying:
             cells[field.cell] = field.of(record)
@@ -152,6 +153,16 @@ class LookupFile:
         """Return the id of the row at `place`, or "" if it has none, like the expiry of a hold."""
         id_: str = self.cells(place, self.record(place))[_ID]
         return id_
+
+    def _uuid_of(self, data: bytes, start: int) -> str:
+        """Spell out the UUID whose 16 bytes begin at `start`. All reads hold one lock, so they can share the buffer."""
+        text = self._uuid_text
+        for index in range(UUID_BYTES):
+            byte = data[start + index]
+            offset = _UUID_OFFSETS[index]
+            text[offset] = _DIGITS[byte >> 4]
+            text[offset + 1] = _DIGITS[byte & 15]
+        return text.decode("ascii")
 
     def number(self, name: str, record: bytes) -> int:
         """Return a row's value in the number column `name`."""
@@ -340,7 +351,7 @@ class RowMajorLookup(LookupFile):
             end = start + field.of(record)
             if end > start:
                 is_uuid = field.cell == _ID and self._has_uuids
-                cells[field.cell] = _uuid_of(data, start) if is_uuid else data[start:end].decode()
+                cells[field.cell] = self._uuid_of(data, start) if is_uuid else data[start:end].decode()
             start = end
         if self._caller_number is not None:
             cells[_CALLER] = self._caller(self._caller_number.of(record))
@@ -429,7 +440,7 @@ class ColumnarLookup(LookupFile):
         if flags == EXPIRY or (flags == NOTE and self.number("link", record) == NO_LINK):
             return ""
         if self._has_uuids:
-            return _uuid_of(self._read("ids", place * UUID_BYTES, UUID_BYTES), 0)
+            return self._uuid_of(self._read("ids", place * UUID_BYTES, UUID_BYTES), 0)
         return self._text("ids", "id_ends", place)
 
     def lack_reference(self, places: range) -> NDArray[np.bool_]:
@@ -481,14 +492,3 @@ def _count_below(data: bytes, count: int, width: int, key: int) -> int:
         else:
             count = middle
     return low
-
-
-def _uuid_of(data: bytes, start: int) -> str:
-    """Spell out the UUID whose 16 bytes begin at `start`."""
-    text = bytearray(_NO_UUID)
-    for index in range(UUID_BYTES):
-        byte = data[start + index]
-        offset = _UUID_OFFSETS[index]
-        text[offset] = _DIGITS[byte >> 4]
-        text[offset + 1] = _DIGITS[byte & 15]
-    return text.decode("ascii")

@@ -1,5 +1,5 @@
 cimport cython
-from raftpay.history.index cimport read_cache
+from raftpay.history.index cimport bloom_filter, read_cache
 from raftpay.native cimport c_loops as loops
 
 cdef long MISSES_MAX, OFFSETS_START, PAGE_ENTRIES
@@ -12,7 +12,8 @@ cdef class IndexRun:
     cdef public object memory
     cdef readonly bint has_bad_filter
     cdef read_cache.ReadCache _read_cache
-    cdef object _open_file, _file, _paged, _owner, _shape, _key_test, _loaded_pages
+    cdef object _open_file, _file, _paged, _owner, _shape, _loaded_pages
+    cdef bloom_filter.KeyTest _key_test
     cdef long first_segment, base, end, count
     cdef dict bounds
     cdef bint has_other_keys, _is_load_due

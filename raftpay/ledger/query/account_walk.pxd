@@ -15,16 +15,15 @@ cdef class AccountWalk:
     cdef long _room, _looked_at, _looked_at_max
     cdef list _rows, balances
     cdef bint is_full(self) noexcept
-    @cython.locals(flags=long)
-    cdef bint is_wanted(self, row) except -1
-    cdef bint look_at(self, row) except -1
+    cdef bint is_wanted(self, row, long flags) except -1
+    cdef bint look_at(self, row, long flags) except -1
     cdef void assume_match(self) noexcept
     cdef result(self, next_row)
 
 @cython.locals(columns=RowCells)
 cdef int _prefetch(RowStore transfers, long number) except -1
-@cython.locals(walk=AccountWalk, start=long, end=long, step=long, position=long, block_first=long, block_end=long)
-@cython.locals(number=long)
+@cython.locals(walk=AccountWalk, start=long, end=long, step=long, position=long)
+@cython.locals(transfers=RowStore, columns=RowCells, number=long, offset=long)
 cdef _recent_rows(tables, long account, query, long looked_at_max)
 cpdef tuple next_part(first, last, base, bint newest_first)
 cpdef joined_rows(earlier, later)

@@ -36,18 +36,18 @@ class AccountWalk:
     def is_full(self) -> bool:
         return self._room <= 0 or self._looked_at >= self._looked_at_max
 
-    def is_wanted(self, row: LedgerRow) -> bool:
-        flags = row.flags
+    def is_wanted(self, row: LedgerRow, flags: int) -> bool:
+        """Return whether the row matches. `flags` are the row's, which the caller has at hand."""
         if flags & (EXPIRY | NOTE) or not self._time_from <= row.timestamp <= self._time_to:
             return False
         if self._code is not None and self._code != row.code:
             return False
         return not self._direction or (row.debit == self.account) == (self._direction == "debit")
 
-    def look_at(self, row: LedgerRow) -> bool:
+    def look_at(self, row: LedgerRow, flags: int) -> bool:
         """Count the row as looked at. If it matches, add it to the page, and return True."""
         self._looked_at += 1
-        if not self.is_wanted(row):
+        if not self.is_wanted(row, flags):
             return False
         self._room -= 1
         self._rows.append(row)
@@ -113,16 +113,21 @@ def _recent_rows(tables: LedgerTables, account: int, query: RowQuery, looked_at_
     step = -1 if query.newest_first else 1
     position = end - 1 if step < 0 else start
     positions = []
-    block_first = block_end = 0
+    last_columns = None
+    if cells.HAS_HINTS and start < end:
+        _prefetch(transfers, numbers[position])
     while start <= position < end and not walk.is_full():
         number = numbers[position]
         if cells.HAS_HINTS and start <= position + step < end:
             _prefetch(transfers, numbers[position + step])
-        if not block_first <= number < block_end:
+        columns = transfers.cells_of(number)
+        offset = number - columns.first
+        if cells.HAS_HINTS:
+            columns.prefetch_texts(offset)
+        if columns is not last_columns:
             block = transfers.block_of(number)
-            block_first = block.first
-            block_end = block.end
-        if walk.look_at(block.at(number - block_first, number)):
+            last_columns = columns
+        if walk.look_at(block.at(offset, number), columns.flags(offset)):
             positions.append(position)
         position += step
     if query.with_balances:

@@ -1,5 +1,6 @@
 cimport cython
 from raftpay.ledger.tables.account_store cimport AccountStore
+from raftpay.ledger.tables.ledger_tables cimport LedgerTables
 
 cdef long ADJUST, CLOSED, ENDING, FROZEN, KEEP_REST, NOTE, PENDING, VOID, _FEW_IDS
 cdef object AccountRecord, SentRecord, astuple, partial
@@ -16,7 +17,8 @@ cpdef lookup_record(AccountStore accounts, row)
 
 @cython.final
 cdef class TransferLookup:
-    cdef object _tables, _history, _sealed, _holds
+    cdef LedgerTables _tables
+    cdef object _history, _sealed, _holds
     @cython.locals(flags=long)
     cpdef try_records(self, ids)
     cdef tuple _try_find(self, id_)
