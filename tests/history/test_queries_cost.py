@@ -115,4 +115,6 @@ def test_every_query_reads_about_as_much_of_3000_segments_as_of_30(monkeypatch):
     grow(ledger, archive, 3000)
     old = reads_of(ledger, archive, monkeypatch)
 
-    assert [(name, young[name], old[name]) for name in QUERIES if not 0 < old[name] <= 3 * young[name]] == []
+    # The one open hold is in memory.
+    assert (young.pop("open holds"), old.pop("open holds")) == (0, 0)
+    assert [(name, young[name], old[name]) for name in old if not 0 < old[name] <= 3 * young[name]] == []
