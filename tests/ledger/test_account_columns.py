@@ -28,6 +28,7 @@ from raftpay.ledger import (
     TransferFlag,
     UpdateAccount,
 )
+from raftpay.ledger.query.reply_records import account_record
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot import digest
 from raftpay.ledger.snapshot.window import WindowSizes
@@ -177,7 +178,8 @@ def test_packed_accounts_are_appended_as_they_were() -> None:
         copy.extend_packed(packed, source.view().values(range(first, last)))
         copy.details.extend(*source.details.between(first, last))
 
-    assert list(map(copy.record, range(300))) == list(map(source.record, range(300)))
+    for number in range(300):
+        assert account_record(copy, number, None) == account_record(source, number, None)
     assert [copy.rows[f"a{row}"] for row in range(300)] == list(range(300))
     assert source.packed(6, 8).currencies == (["USD", "EUR"], pack_numbers(array("i", [0, 1])))
 
