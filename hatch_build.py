@@ -82,11 +82,15 @@ def compile_modules(root: Path, sources: dict[Path, Path]) -> None:
     print(f"Compiling with {compiler[0]}. This can take a minute or two.", file=progress)
     # The .pyx files take longest. If they came last, the other cores would be idle meanwhile.
     ordered = sorted(sources, key=lambda path: sources[path].suffix != ".pyx")
-    with ThreadPoolExecutor(os.cpu_count()) as threads:
+    threads = ThreadPoolExecutor(os.cpu_count())
+    try:
         jobs = {threads.submit(compile_module, compiler, root, sources[path], path): path for path in ordered}
         for count, job in enumerate(as_completed(jobs), 1):
             job.result()
             print(f"[{count}/{len(jobs)}] Compiled {sources[jobs[job]].relative_to(root)}.", file=progress)
+    finally:
+        # After Ctrl-C or a failure, wait only for the modules that have begun.
+        threads.shutdown(cancel_futures=True)
 
 
 def compiler_command() -> list[str]:
