@@ -74,8 +74,8 @@ def open(settings: CliSettings, yes: bool, replaces: str | None) -> int:
         say("Gateways refuse writes to a test copy until you run `raftpay admit`.")
     elif not opened.is_admitted:
         say(
-            "New payments are refused until you run `raftpay admit`. First bring back what was lost: "
-            "`raftpay reconcile --old DIR --apply`."
+            "New payments are refused until you run `raftpay admit`. If an old disk or backup has later payments, "
+            "first bring them back: `raftpay reconcile --old DIR --apply`, or with the backup's URL."
         )
     return ExitCode.OK
 
