@@ -41,8 +41,8 @@ from raftpay_lab.sim.world.node import SimNode
 from raftpay_lab.sim.world.node_process import SimProcess
 from raftpay_lab.sim.world.object_store import EVERYONE
 
-# docs/operate/backups.md promises these three deadlines: for reporting a broken backup, for replacing a node that
-# cannot ship the log, and for repairing the backup.
+# The deadlines for reporting a broken backup, for replacing a node that cannot ship the log, and for repairing the
+# backup.
 REPORTED_S: Final = 60.0
 REPLACED_S: Final = 15.0
 REPAIRED_S: Final = 30.0
