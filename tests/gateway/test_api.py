@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import re
 from urllib.parse import quote, urlencode
 from xml.etree import ElementTree
 
@@ -172,6 +173,18 @@ def test_a_key_that_is_empty_or_badly_quoted_is_no_id(web, accounts, key):
 
     assert web("POST", "/v1/transfers", body, Idempotency_Key=key).verdict[:2] == (400, "malformed")
     assert [web("POST", "/v1/transfers", body, Idempotency_Key=one).status for one in (f'"{ann}"', ann)] == [201, 200]
+
+
+def test_the_documented_pattern_of_a_key_matches_exactly_the_keys_that_are_taken(web):
+    parameters = web("GET", "/openapi.json").json["paths"]["/v1/transfers"]["post"]["parameters"]
+    pattern = next(one["schema"]["pattern"] for one in parameters if one["name"] == "Idempotency-Key")
+    keys = ["k", 'k"', '"k"', r'"k\"\\"', "k" * 64, f'"{"q" * 64}"']
+    malformed = ['"', '""', '"k', '"k"k', r'"\k"', '"k k"', "k k", "k" * 65, f'"{"q" * 65}"']
+    body = {"debit_account": "nobody", "credit_account": "nobody-else", "amount": "5"}
+
+    taken = [key for key in keys + malformed if web("POST", "/v1/transfers", body, Idempotency_Key=key).status != 400]
+
+    assert [key for key in keys + malformed if re.search(pattern, key)] == taken == keys
 
 
 def test_a_badly_quoted_key_is_not_called_unpaid_because_it_may_be_the_id_of_a_payment(web, accounts):
