@@ -65,6 +65,16 @@ class KeyList:
             if gone := await self._find_paid(theirs - own):
                 raise self._partial_error(file, shared, gone.values())
 
+    async def describe_unpaid(self, lines: Collection[int]) -> str:
+        """Return a short list of those of these lines whose keys the run has not paid, or "" if there are none."""
+        line_by_key = {key: line for line, key in self._keys_with_lines() if line in lines}
+        paid = await self._find_paid(line_by_key)
+        return _abridged([str(line) for key, line in line_by_key.items() if key not in paid])
+
+    def _keys_with_lines(self) -> Iterator[tuple[int, bytes]]:
+        lines = (line for batch in self._checked for line in batch.lines)
+        return zip(lines, _cut(self._hashes, KEY_HASH_BYTES), strict=True)
+
     async def _find_paid(self, keys: Collection[bytes]) -> dict[bytes, str]:
         """Return the payee of each of these keys that the run has paid."""
         ids, ordered = KeyedIds(self._options.run), sorted(keys)
@@ -76,9 +86,7 @@ class KeyList:
         return payees
 
     def _partial_error(self, other: TransferRecord, shared: Collection[bytes], gone: Collection[str]) -> ConfigError:
-        lines = (line for batch in self._checked for line in batch.lines)
-        keys = _cut(self._hashes, KEY_HASH_BYTES)
-        paid_lines = [str(line) for line, key in zip(lines, keys, strict=True) if key in shared]
+        paid_lines = [str(line) for line, key in self._keys_with_lines() if key in shared]
         return ConfigError(
             f"{self._options.path} has some paid keys of {other.metadata['file']} (line {_abridged(paid_lines)}), but "
             f"lacks others (paid to {_abridged(sorted(gone))}), so a key may have changed. Nothing was sent. Give the "

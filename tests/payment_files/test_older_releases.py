@@ -189,10 +189,10 @@ def test_a_file_that_gets_ids_after_0_12_0_began_it_without_is_refused(office, p
 def test_a_corrected_file_does_not_pay_keys_again_whose_encoding_0_12_0_has_guessed(office, pay_then, encoding):
     text = numbered("Who", "Kovač", "Horvat", "Novak")
     pay_then(V0_12, text.encode("cp1250"), "--key Who --run june")
-    office.path.write_bytes(text.replace("Novak", "Nowak").encode(encoding))
+    office.path.write_bytes(text.replace("ann", "cho").encode(encoding))
 
     assert office.pay(None, "--run", "june", "--encoding", encoding) == 2
-    assert "line 2: the key 'Kovač' was paid as 'Kovaè'" in office.said
+    assert "new keys with letters outside ASCII (line 2)" in office.said
     assert office.has("ann", "bob", "cho") == [1, 0, 0]
 
     office.path.write_bytes(text.replace(f"Kovač,{LINES[0]}", "").encode(encoding))
@@ -202,7 +202,7 @@ def test_a_corrected_file_does_not_pay_keys_again_whose_encoding_0_12_0_has_gues
 
 @pytest.mark.parametrize("encoding", ["windows-1252", "utf-8"])
 def test_a_corrected_file_continues_a_run_whose_keys_0_12_0_has_read_rightly(office, pay_then, encoding):
-    text = numbered("Who", "Müller", "Möller", "Novak")
+    text = numbered("Who", "Müller", "Horvat", "Novak")
     pay_then(V0_12, text.encode("cp1252"), "--key Who --run june")
     office.path.write_bytes(text.replace("Novak", "Nowak").encode(encoding))
 
@@ -210,15 +210,10 @@ def test_a_corrected_file_continues_a_run_whose_keys_0_12_0_has_read_rightly(off
     assert office.has("ann", "bob", "cho") == [1, 2, 4]
 
 
-def test_a_misread_file_of_0_12_0_does_not_pay_what_its_converted_copy_has_paid(office, pay_then):
-    text = numbered("Who", "Horvat", "Kovač", "Kač")
-    pay_then(V0_12, text.encode("cp1250"), "--key Who --run june")
-    office.path.write_bytes(text.replace(f"Horvat,{LINES[0]}", "").encode())
-    assert office.pay(None, "--run", "june") == 0
-    office.path.write_bytes(text.encode("cp1250"))
+def test_a_half_paid_file_of_0_12_0_is_finished_although_its_unpaid_keys_are_outside_ascii(office, pay_then):
+    pay_then(V0_12, numbered("Who", "17", "17ø", "Müller"), "--key Who --run june")
 
-    assert office.pay(None, "--run", "june", "--encoding", "windows-1252") == 2
-    assert "line 3: the key 'Kovaè' was paid as 'Kovač'" in office.said
+    assert office.pay(None, "--run", "june") == 0
     assert office.has("ann", "bob", "cho") == [1, 2, 4]
 
 
