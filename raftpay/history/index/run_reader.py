@@ -77,8 +77,11 @@ def ask_each(
     return found, unreadable, damaged
 
 
-class DamagedIndexError(Exception):
-    """A search has met a damaged run, and needs `KeySearch.despite_damage`."""
+class DamagedIndexError(CorruptionError):
+    """A search has met a run that is damaged or has been merged away, and needs `KeySearch.despite_damage`.
+
+    The search may run in a thread, which passes only a StorageError back to the query.
+    """
 
 
 class KeySearch:
