@@ -97,6 +97,9 @@ class Archive:
         self._genesis = genesis(cluster_id)
         # The open lookup files by segment, the least recently used first. Use them only with `read_cache.lock`.
         self.opened: OrderedDict[int, LookupFile] = OrderedDict()
+        # The rebuilt lookup files that a full disk could not take. They are apart from `opened`, or a read that opens
+        # many files would evict one before it gets to it. `open_max` limits them too.
+        self._unsaved: dict[int, LookupFile] = {}
         # Each of these is called, from any thread, once a derived file that a read found corrupt has been rebuilt.
         self.on_repaired: list[Callable[[str], None]] = []
         for index in self.indexes:
@@ -178,8 +181,8 @@ class Archive:
         self._deriver.stop()
         self.index.close()
         self.by_account.close()
-        while self.opened:
-            self.opened.popitem()[1].close()
+        for number in [*self.opened, *self._unsaved]:
+            self._forget(number)
 
     # ---- Sealing new segments
 
@@ -443,6 +446,8 @@ class Archive:
         """Return a segment's open lookup file, for use within one `ReadCache.do` only. Raises CorruptionError."""
         lookup = self.opened.get(number)
         if lookup is None:
+            if number in self._unsaved:
+                return self._unsaved[number]
             lookup = self.opened[number] = self._open(self.sealed.headers[number].manifest, self.read_cache)
             if len(self.opened) > self.open_max:
                 self.opened.popitem(last=False)[1].close()
@@ -501,14 +506,17 @@ class Archive:
         except DiskFullError:
             # The read must not fail, because applying a committed log entry may depend on it. So keep the rebuilt file
             # in memory. The scrubber writes it to disk once there is space.
-            self.opened[header.manifest.number] = open_lookup(file_in_memory(name, parts), self.read_cache)
+            self._unsaved[header.manifest.number] = open_lookup(file_in_memory(name, parts), self.read_cache)
+            if len(self._unsaved) > self.open_max:
+                self._forget(next(iter(self._unsaved)))
         else:
             self._report_repaired(name)
 
     def _forget(self, number: int) -> None:
         """Close the segment's lookup file, so that the next read opens it again."""
-        if (lookup := self.opened.pop(number, None)) is not None:
-            lookup.close()
+        for lookups in (self.opened, self._unsaved):
+            if (lookup := lookups.pop(number, None)) is not None:
+                lookup.close()
 
     def _header_of(self, name: str) -> CatalogEntry | None:
         """Return the catalog entry of the segment whose number is in this file name, or None if there is none."""

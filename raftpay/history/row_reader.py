@@ -14,7 +14,7 @@ from typing import Any, Final, Protocol
 
 from msgspec.structs import replace
 
-from raftpay.errors import HistoryMissingError, detached
+from raftpay.errors import HistoryMissingError, StorageError, detached
 from raftpay.history.archive import Archive
 from raftpay.history.index import lookup_reader, read_cache, run_reader
 from raftpay.history.index.keys import KeyKind
@@ -289,6 +289,10 @@ class RowReader:
                 if walk.is_full():
                     break
                 walk.assume_match()
+            except StorageError:
+                # After a miss, the rows that were not read may fill the page, so this segment may not be needed.
+                misses.check()
+                raise
             if next_row is not None:
                 break
         misses.check()

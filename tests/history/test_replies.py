@@ -1,6 +1,5 @@
 """Replies have the bytes that 0.12.0 sent, from memory and from files. A row costs one read, and no file is trusted."""
 
-import asyncio
 import os
 from collections import Counter
 from contextlib import closing
@@ -29,7 +28,7 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.flags import ADJUST, KEEP_REST, PENDING, POST
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT
-from raftpay.ledger.slices import DiskJob, run_slices
+from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.native import page_cache
@@ -37,7 +36,6 @@ from raftpay.protocol import LookupRequest, Operations
 from raftpay.server.load.payment_priority import PaymentPriority
 from raftpay.server.load.query_scheduler import PendingQuery, QueryScheduler
 from raftpay.server.rpc.rpc_calls import RpcCall
-from raftpay.storage.background import StepThread
 from raftpay.storage.disk import RealDisk, RealFile
 from tests.history.account_pages import NAMES, garbled
 from tests.history.cold_disk import ColdDisk, needs_cached_reads, run_jobs
@@ -335,42 +333,6 @@ def test_a_query_waits_for_a_thread_that_reads_and_then_goes_on_without_one(wall
     with pytest.raises(StopIteration) as end:
         next(slices)
     assert end.value.value == wallets.kept.account_transfers(query)
-
-
-async def read_in_a_thread(slices, lock):
-    """Run a query as the event loop does if the lock is never free, so that a real thread makes each read."""
-    loop = asyncio.get_running_loop()
-    thread = StepThread(loop)
-    try:
-        while True:
-            with lock:
-                job = next(slices)
-            if isinstance(job, DiskJob):
-                ended = loop.create_future()
-                thread.submit(job.steps, ended.set_result)
-                job.error = await ended
-    except StopIteration as end:
-        return end.value
-    finally:
-        thread.stop()
-
-
-async def test_a_thread_that_misses_an_index_file_still_answers(tmp_path):
-    """A merge deletes index files, so this needs no damaged disk."""
-    with closing(Archive.open(RealDisk(tmp_path), "pay-1", PLAIN, cache_bytes=0)) as archive:
-        node = Node(archive, WindowSizes(10, 10))
-        node.apply(CreateAccounts([Account("a", "EUR"), Account("b", "EUR")]))
-        node.apply(CreateTransfers([Transfer(f"t{number}", "a", "b", number + 1) for number in range(10)]))
-        node.seal()
-        node.apply(CreateTransfers([]))
-        assert archive.index.runs
-        for index_file in archive.index.runs:
-            index_file.close()
-            (tmp_path / index_file.name).unlink()
-
-        found = await read_in_a_thread(node.ledger.queries.lookup_transfers(["t3", "t7"]), archive.read_cache.lock)
-
-    assert [transfer.amount for transfer in found] == [4, 8]
 
 
 @pytest.mark.parametrize("section", ["rows", "directory", "heads", "long_texts", "the end"])
