@@ -131,14 +131,3 @@ def run_slices(slices: Slices[Answer]) -> Answer:
         except StopIteration as end:
             answer: Answer = end.value
             return answer
-
-
-def try_slices(slices: Slices[Answer]) -> Answer | None:
-    """Run the generator to its end and return its result. Give up with None if it yields a DiskJob or a LongWork."""
-    try:
-        while next(slices) is None:
-            continue
-    except StopIteration as end:
-        answer: Answer = end.value
-        return answer
-    return None

@@ -2,21 +2,7 @@
 
 import pytest
 
-from raftpay.ledger.slices import DiskJob, ReadWait, as_disk_job, run_slices, side_by_side, try_slices
-
-
-def test_an_attempt_goes_past_pauses_but_gives_up_before_the_disk() -> None:
-    reads = []
-
-    def answer(*, needs_disk: bool):
-        yield
-        if needs_disk:
-            yield from as_disk_job(lambda: reads.append(1))
-        return "answer"
-
-    assert try_slices(answer(needs_disk=False)) == "answer"
-    assert try_slices(answer(needs_disk=True)) is None
-    assert reads == []
+from raftpay.ledger.slices import DiskJob, ReadWait, as_disk_job, run_slices, side_by_side
 
 
 def test_the_error_of_a_disk_job_is_raised_where_the_query_waited() -> None:
