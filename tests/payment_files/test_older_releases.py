@@ -4,7 +4,7 @@ import functools
 
 import pytest
 
-from raftpay.ledger import CreateTransfers, Transfer
+from raftpay.ledger import Account, CreateAccounts, CreateTransfers, Transfer
 from raftpay.payment_files import first_build
 from tests.payment_files.back_office import DAY_NS, HEADER, new_run
 from tests.payment_files.scripted_node import Fate
@@ -208,6 +208,28 @@ def test_a_corrected_file_continues_a_run_whose_keys_0_12_0_has_read_rightly(off
 
     assert office.pay(None, "--run", "june", "--encoding", encoding) == 0
     assert office.has("ann", "bob", "cho") == [1, 2, 4]
+
+
+def test_a_misread_key_is_not_paid_again_after_its_line_was_skipped_as_malformed(office, pay_then):
+    office.apply(CreateAccounts([Account("pot", "PTS"), Account("kim", "PTS")]))
+    text = numbered("Who", "Kovač", "Horvat", "Novak").replace("firm,ann,1.00,EUR", "pot,kim,100,PTS")
+    pay_then(V0_12, text.encode("cp1250"), "--key Who --run june --own-currency PTS", paid_count=3)
+    office.path.write_bytes(f"{text}Zupan,firm,ann,8.00,EUR,Wage\n".encode())
+    office.pay(None, "--run", "june", "--skip-malformed")
+
+    assert office.pay(None, "--run", "june", "--own-currency", "PTS") == 2
+    assert office.has("kim", "ann") == [1, 8]
+
+
+def test_the_new_lines_of_a_misread_file_are_paid_as_its_refusal_advises(office, pay_then):
+    text, new_line = numbered("Who", "Kovač", "Horvat", "Novak"), "Zupan,firm,ann,8.00,EUR,Wage\n"
+    pay_then(V0_12, text.encode("cp1250"), "--key Who --run june")
+    assert office.pay(None, "--run", "june", "--encoding", "windows-1252") == 0
+
+    assert office.pay(text + new_line, "--run", "june") == 2
+    assert "Then give only the other lines that are unpaid" in office.said
+    assert office.pay(f"Who,{HEADER}{new_line}", "--run", "june") == 0
+    assert office.has("ann", "bob", "cho") == [9, 2, 4]
 
 
 def test_a_half_paid_file_of_0_12_0_is_finished_although_its_unpaid_keys_are_outside_ascii(office, pay_then):
