@@ -231,6 +231,9 @@ class SimStandby:
         # Do not corrupt the ledger once the faults are over. An idle cluster compares ledger digests only every ten
         # seconds, so it would notice too late.
         self._is_wrong = self._is_wrong and not self._is_over
+        # Nor if the account's segment is on disk and in memory. The nodes would compare the two, and stop at once.
+        if state.replica.archive.segments and any(segment.number == 0 for segment in ledger.segments()):
+            self._is_wrong = False
         if state.index <= BOOTSTRAP_INDEX or (self._is_wrong and not ledger.account_count):
             return None
         # Corrupt the standby's ledger by changing the first account's limit. Rule 4 says that this is noticed.
