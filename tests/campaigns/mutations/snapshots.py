@@ -86,8 +86,8 @@ MUTANTS: Final = (
         "simulator",
         "a follower goes on asking a leader for a file of sealed history that is damaged on its disk",
         (ReadAs(SnapshotFetcher, "damaged", lambda _fetching: {}),),
-        faults=("rot", "upgrade"),
-        first=3,
+        scenario_test="tests/raft/test_snapshots.py::"
+        "test_7_a_file_of_history_that_is_damaged_on_the_leaders_disk_comes_from_another_peer",
     ),
     Mutant(
         "start-from-snapshot",
