@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from raftpay import Account, Client, Transfer
+from raftpay import Client, Transfer
 from raftpay_cli.root import run
 from tests.releases.table import DEADLINE_S, PRESENT, Code, Nodes
 
@@ -53,16 +53,18 @@ def check_paid(nodes, ids):
 
 def pay_with_one_behind(nodes, code=PRESENT):
     """Leave INTACT and DAMAGED running with PAID. Return the files that DAMAGED had before."""
+
+    def must(*lines):  # The present client does not talk to every release.
+        code.run(nodes.config_path.parent, ["must", *(f"--config '{nodes.config_path}' {line}" for line in lines)])
+
     nodes.run(code)
     assert command(nodes, "found") == 0
-    with Client(nodes.addresses, deadline_s=DEADLINE_S) as client:
-        assert client.create_accounts([Account("bank", "EUR"), Account("ann", "EUR")]).are_ok
-    assert command(nodes, "check") == 0
+    must("account create bank EUR", "account create ann EUR", "check")
     for name in nodes.names:
         nodes.kill(name)
     older = read_files(nodes.config.node(DAMAGED).data)
     nodes.run(code, INTACT, DAMAGED)
-    pay(nodes, PAID)
+    must(*(f"transfer bank ann 0.{len(id_):02} --id {id_}" for id_ in PAID))
     return older
 
 
