@@ -255,7 +255,7 @@ def test_an_import_over_thin_links_moves_the_leader_ever_more_rarely(is_deep):
         cluster.wait(240)
 
         assert PROMPT_S < cluster.slowest_payment_s(began_s) < 15
-        # Seeds give two to five. Without the growing pauses, the lead would move about every 20 s.
+        # Seeds give two to five.
         assert cluster.election_count(began_s) <= 6
 
 
