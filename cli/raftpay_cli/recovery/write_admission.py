@@ -74,8 +74,9 @@ def open(settings: CliSettings, yes: bool, replaces: str | None) -> int:
         say("Gateways refuse writes to a test copy until you run `raftpay admit`.")
     elif not opened.is_admitted:
         say(
-            "New payments are refused until you run `raftpay admit`. If an old disk or backup has later payments, "
-            "first bring them back: `raftpay reconcile --old DIR --apply`, or with the backup's URL."
+            "New payments are refused until you run `raftpay admit`. First bring back what was lost: "
+            "`raftpay reconcile --old DIR --apply`, or with the backup's URL. Skip that only if no old disk is left "
+            "and you restored the backup to its end."
         )
     return ExitCode.OK
 
