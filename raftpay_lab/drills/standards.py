@@ -71,7 +71,9 @@ def _rating_text(report: DrillReport, rating: str) -> str:
     if report.drill not in _DISASTERS:
         return _NO_DISASTER
     where = "Your backup, restored on one machine" if report.is_live else "A test cluster, all zones on one machine"
-    return f"{where}. RTO {seconds(report.outage_s)}, RPO {seconds(report.lost_age_s)}: {rating}"
+    # The RPO is 0 too if only the last batch was lost.
+    lost = f", {report.lost.count:,} payments lost" if report.lost.count else ""
+    return f"{where}. RTO {seconds(report.outage_s)}, RPO {seconds(report.lost_age_s)}{lost}: {rating}"
 
 
 def _level(report: DrillReport) -> str:

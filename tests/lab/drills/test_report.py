@@ -67,6 +67,12 @@ def test_figures_correspond_to_a_level(drill: str, first_payment_s: float, lost_
     assert "on one machine" in measured
 
 
+def test_a_loss_of_only_the_last_batch_does_not_read_as_no_loss() -> None:
+    first, *_ = answers(conclude(course_of_a_loss(lost_age_s=0.0)))
+
+    assert "RPO 0 s, 20 payments lost" in first.measured
+
+
 @pytest.mark.parametrize("drill", ["node", "switch", "quorum", "faults"])
 def test_a_drill_that_loses_no_site_claims_no_level(drill: str) -> None:
     drill_log = course_of_a_loss(lost_age_s=0.0)
