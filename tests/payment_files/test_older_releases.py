@@ -227,7 +227,7 @@ def test_the_new_lines_of_a_misread_file_are_paid_as_its_refusal_advises(office,
     assert office.pay(None, "--run", "june", "--encoding", "windows-1252") == 0
 
     assert office.pay(text + new_line, "--run", "june") == 2
-    assert "Then give only the other lines that are unpaid" in office.said
+    assert "Then give only the unpaid lines with keys in ASCII" in office.said
     assert office.pay(f"Who,{HEADER}{new_line}", "--run", "june") == 0
     assert office.has("ann", "bob", "cho") == [9, 2, 4]
 
