@@ -227,9 +227,20 @@ def test_the_new_lines_of_a_misread_file_are_paid_as_its_refusal_advises(office,
     assert office.pay(None, "--run", "june", "--encoding", "windows-1252") == 0
 
     assert office.pay(text + new_line, "--run", "june") == 2
-    assert "Then give only the unpaid lines with keys in ASCII" in office.said
+    assert "Give only the unpaid lines with keys in ASCII" in office.said
     assert office.pay(f"Who,{HEADER}{new_line}", "--run", "june") == 0
     assert office.has("ann", "bob", "cho") == [9, 2, 4]
+
+
+def test_the_refusal_of_a_corrected_file_does_not_lead_back_to_the_wrong_one(office, pay_then):
+    text = numbered("Who", "Horvat", "Novak", "Müller")
+    pay_then(V0_12, text.replace("2.00", "2000.00"), "--key Who --run june")
+
+    assert office.pay(text, "--run", "june") == 2
+    assert "Do not go back to an earlier file of that run" in office.said
+    assert office.pay(f"Who,{HEADER}Novak,{LINES[1]}", "--run", "june") == 0
+    assert office.pay(f"Who,{HEADER}Müller,{LINES[2]}", *new_run("june-rest", "Who")) == 0
+    assert office.has("ann", "bob", "cho") == [1, 2, 4]
 
 
 def test_a_half_paid_file_of_0_12_0_is_finished_although_its_unpaid_keys_are_outside_ascii(office, pay_then):
