@@ -100,6 +100,20 @@ def test_a_target_with_two_keys_is_called_that(target, command, key):
     assert not DESTRUCTIVE.search(advice.partition("Only if there never was another key")[0])
 
 
+def test_a_log_block_of_another_key_is_not_reported_as_damage(target):
+    own_states = set(Path("target/states").glob("v.*"))
+    target.back_up("new", LAST, open_target=open_backups)
+    # Without the other key's saved state, the check gets as far as its block.
+    (other_state,) = set(Path("target/states").glob("v.*")) - own_states
+    other_state.unlink()
+
+    verdict = target.says("backup verify", "old")
+
+    assert "objects of two keys" in verdict
+    assert "not compared" in verdict
+    assert "differs" not in verdict
+
+
 def test_a_damaged_signature_still_leaves_a_way_to_restore(target):
     earlier = set(Path("target").glob("log-*/**/*"))
     target.back_up("old", LAST)

@@ -73,7 +73,7 @@ def test_each_segment_is_read_once_and_by_another_thread(wiped, monkeypatch):
     assert_whole(wiped)
 
 
-@pytest.mark.parametrize("step", ["publish", "publish_run"])
+@pytest.mark.parametrize("step", [pytest.param("publish", marks=pytest.mark.fast), "publish_run"])
 def test_a_threads_error_is_raised_and_ends_the_work_until_the_next_call(wiped, monkeypatch, step):
     tried = []
 

@@ -107,6 +107,20 @@ def test_a_pending_that_was_rolled_back_never_falls_due() -> None:
     assert ledger.next_expiry == held_until
 
 
+def test_the_other_holds_expire_on_time_after_an_earlier_deadline_was_rolled_back() -> None:
+    ledger = ledger_with_some_past()
+    held_until = ledger.next_expiry
+    # With these, the heap of deadlines has three levels, and "gone" rises from the lowest to the top.
+    later = [Transfer(f"later-{n}", "a", "b", 1, flags=PENDING, timeout_s=60) for n in range(2)]
+    gone = Transfer("gone", "a", "b", 1, flags=PENDING | LINKED, timeout_s=1)
+    ledger.apply(Command(1000, [CreateTransfers([*later, gone, BREAKER])]))
+
+    ledger.apply(Command(held_until, []))
+
+    records = ledger.lookup_transfers(["held", "later-0", "later-1", "gone"])
+    assert [record and record.pending_status for record in records] == ["expired", "pending", "pending", None]
+
+
 def test_a_pending_whose_post_was_rolled_back_still_expires() -> None:
     ledger = ledger_with_some_past()
     post = Transfer("post", "", "", None, flags=POST | LINKED, target_id="held")
@@ -182,3 +196,10 @@ def test_what_is_due_is_what_the_next_sweep_releases() -> None:
     found = ledger.lookup_transfers(["sooner", "held", "held-for-ever", "later"])
     assert due == ["sooner", "held"]
     assert [record and record.pending_status for record in found] == ["expired", "expired", "pending", "pending"]
+
+
+def test_a_hold_is_due_from_the_very_nanosecond_of_its_deadline() -> None:
+    ledger = ledger_with_some_past()
+    held_until = ledger.next_expiry
+
+    assert (ledger.due(held_until - 1), ledger.due(held_until)) == ([], ["held"])

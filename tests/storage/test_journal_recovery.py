@@ -379,6 +379,22 @@ def test_a_segment_of_another_cluster_is_refused() -> None:
         Journal.open(disk, TINY)
 
 
+@pytest.mark.parametrize("last", [1, 3], ids=["the segment's first entry", "a later entry"])
+def test_a_segment_from_before_a_truncation_is_corruption(last: int) -> None:
+    disk = SimDisk()
+    journal = journal_of(disk, last, synced=last)
+    name = segments_of(disk)[0]
+    older = disk.files()[name]
+    journal.truncate_from(last)
+    journal.append(last, 2, b"new")
+    journal.sync()
+    journal.close()
+    disk.put_files({name: older})
+
+    with pytest.raises(CorruptionError, match=f"older version: entry {last} has term 1, and was synced with term 2"):
+        Journal.open(disk, TINY)
+
+
 def test_a_segment_under_another_name_is_corruption() -> None:
     disk = SimDisk()
     journal_of(disk, 80, synced=80).close()
