@@ -21,7 +21,7 @@ FROM_CONDA_FORGE = [
     "gtk3",
     "alsa-lib",
     "xorg-libx11",
-    "nodejs >=22",
+    "nodejs >=26",
     "docker-compose",
 ]
 FROM_DEBIAN = ["prometheus", "promtool", "nats-server", "nginx", "haproxy", "spin"]

@@ -69,13 +69,13 @@ def install_with(folder, pythons):
 
 
 def test_an_old_python_is_named_before_anything_is_made(tmp_path):
-    done = install_with(tmp_path, {"python3": 9})
+    done = install_with(tmp_path, {"python3": 14})
 
-    assert "needs Python 3.11 or newer, but python3 is Python 3.9" in done.stderr
+    assert "needs Python 3.15 or newer, but python3 is Python 3.14" in done.stderr
     assert "venv" not in (tmp_path / "calls").read_text()
 
 
 def test_a_newer_python_on_the_path_replaces_an_old_one_in_the_venv(tmp_path):
-    install_with(tmp_path, {"python3": 9, ".venv/bin/python": 9, "python3.12": 12})
+    install_with(tmp_path, {"python3": 11, ".venv/bin/python": 11, "python3.15": 15})
 
-    assert "python3.12 -m venv --clear .venv" in (tmp_path / "calls").read_text()
+    assert "python3.15 -m venv --clear .venv" in (tmp_path / "calls").read_text()

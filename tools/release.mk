@@ -7,7 +7,7 @@ INPUTS ?= 10000000
 SANITIZE_SECONDS ?= 60
 IMAGE_PYTHON = $(shell sed -n 's/^FROM .*python:\([0-9.]*\)-slim.*/\1/p' deploy/Containerfile)
 COMPILE = $(BIN)/uv pip compile --quiet --no-emit-index-url --no-emit-find-links --extra server --extra build pyproject.toml
-LOCK = $(COMPILE) --universal --python-version 3.11 --generate-hashes --custom-compile-command 'make lock'
+LOCK = $(COMPILE) --universal --python-version 3.15 --generate-hashes --custom-compile-command 'make lock'
 
 .PHONY: release-check drill-system endurance dashboard-picture soak fuzz fuzz-http sanitize mutants spark faults check-deploy lock test-versions test-pythons test-payment-stories check-takeover-model
 
@@ -97,7 +97,7 @@ test-versions: .venv .venv/programs ## Test with the lowest and the newest depen
 		$(COMPILE) --extra dev --resolution $$versions -o .venv/$$versions.txt && \
 		$(PYTHON) -m venv --clear .venv-$$versions && \
 		ln -s ../.venv/programs .venv-$$versions/programs && \
-		$(QUICK_UWSGI) .venv-$$versions/bin/python $(PIP_INSTALL) -r .venv/$$versions.txt && \
+		.venv-$$versions/bin/python $(PIP_INSTALL) -r .venv/$$versions.txt && \
 		.venv-$$versions/bin/python $(PIP_INSTALL) --no-deps --no-build-isolation -e . && \
 		.venv-$$versions/bin/python -m pytest $(SPREAD) $(ARGS) || exit 1; \
 	done

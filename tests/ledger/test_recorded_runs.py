@@ -5,16 +5,16 @@ release's raftpay on the path, and `is_row_major=True` given to its `encode_look
 commands, record them with that release again, never with the code under test.
 """
 
-import inspect
 import os
 import subprocess
 import sys
+from compression import zstd
 from hashlib import sha256
 from pathlib import Path
 
 import pytest
 
-from raftpay import native, zstd
+from raftpay import native
 
 pytestmark = pytest.mark.usefixtures("processes")
 
@@ -22,7 +22,7 @@ ROOT = Path(__file__).resolve().parents[2]
 # Between them they seal segments of three sizes, have both makers of commands, and number rows past 2^31 and 2^32.
 SEEDS = (24, *(pytest.param(seed, marks=pytest.mark.long) for seed in (2, 12, 13)))
 # A release may change what queries report. Another version of Zstandard may compress the sealed files differently.
-IGNORED = ("queried",) if inspect.getmodule(zstd.compress).zstd_version == "1.6.0" else ("queried", "sealed")
+IGNORED = ("queried",) if zstd.zstd_version == "1.6.0" else ("queried", "sealed")
 
 
 def shortened(line: str) -> str:

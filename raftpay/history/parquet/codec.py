@@ -15,6 +15,7 @@ The format is at https://parquet.apache.org/docs/file-format/. Field numbers are
 
 from array import array
 from collections.abc import Mapping
+from compression import zstd
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
@@ -22,7 +23,6 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from raftpay import zstd
 from raftpay.history.column_loops import BLOCK, BLOCK_BYTES_MAX, MINIBLOCKS, pack_deltas, unpack_deltas
 from raftpay.history.columns import (
     Ints,
