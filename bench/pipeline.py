@@ -66,7 +66,7 @@ class _Http(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport, self._received = cast(asyncio.Transport, transport), b""
 
-    def call(self, line: str, value: object, key: str = "") -> "asyncio.Future[tuple[bytes, bytes]]":
+    def call(self, line: str, value: object, key: str = "") -> asyncio.Future[tuple[bytes, bytes]]:
         """Return a future for the status and the body of the reply."""
         body = msgspec.json.encode(value)
         head = f"{line} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: {len(body)}"
@@ -92,7 +92,7 @@ def leg(n: int) -> dict[str, str]:
 
 
 @contextlib.contextmanager
-def running(*command: object) -> Iterator["subprocess.Popen[bytes]"]:
+def running(*command: object) -> Iterator[subprocess.Popen[bytes]]:
     with subprocess.Popen(list(map(str, command)), stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
         try:
             yield process

@@ -12,7 +12,7 @@ def status_of(pid: int, field: str) -> int:
     """Return a number from the process's status, such as "Threads". It is 0 once the process has ended."""
     try:
         lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0
     return next((int(line.split()[1]) for line in lines if line.startswith(f"{field}:")), 0)
 

@@ -80,7 +80,7 @@ with loaded_cluster(pathlib.Path(sys.argv[1], "cluster")) as cluster:
 class Side:
     """works: those that its bench knows. rates: of each row, in each turn."""
 
-    def __init__(self, source: Path, process: "subprocess.Popen[str]") -> None:
+    def __init__(self, source: Path, process: subprocess.Popen[str]) -> None:
         assert process.stdin is not None
         assert process.stdout is not None
         self._requests, self._replies = process.stdin, process.stdout

@@ -38,9 +38,7 @@ RaftpayError
 """
 
 from collections.abc import Sequence
-from typing import Any, TypeVar
-
-_Error = TypeVar("_Error", bound=BaseException)
+from typing import Any
 
 
 class RaftpayError(Exception):
@@ -255,7 +253,7 @@ class OutcomeUnknown(ClientError):
         too, until you correct what this Rejected names. Only an earlier attempt may have taken effect.
     """
 
-    def __init__(self, *args: object, rejection: "Rejected | None" = None) -> None:
+    def __init__(self, *args: object, rejection: Rejected | None = None) -> None:
         super().__init__(*args)
         self.rejection = rejection
 
@@ -318,7 +316,7 @@ class CursorLost(Rejected):
         self.sequence = sequence
 
 
-def detached(error: _Error) -> _Error:
+def detached[Error: BaseException](error: Error) -> Error:
     """Return a copy of one of raftpay's errors without a traceback. The errors that caused it lose theirs too.
 
     An error that is kept beyond its `except` block, or raised from a variable, forms a reference cycle with the frames

@@ -1,12 +1,10 @@
 """Helpers that complete or cancel asyncio futures and tasks, and are safe to call on those that are already done."""
 
 import asyncio
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-def resolve(future: asyncio.Future[T], result: T) -> None:
+def resolve[T](future: asyncio.Future[T], result: T) -> None:
     """Set the future's result, unless it is already done, for example because its waiter was cancelled."""
     if not future.done():
         future.set_result(result)

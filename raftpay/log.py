@@ -102,7 +102,7 @@ class BackgroundHandler(logging.Handler):
             return
         try:
             self._lines.put(self._encoded(record))
-        except (TypeError, ValueError):  # The record's arguments do not match its format string.
+        except TypeError, ValueError:  # The record's arguments do not match its format string.
             self._dropped += 1
 
     def wait_written(self, timeout_s: float = FLUSH_TIMEOUT_S) -> bool:

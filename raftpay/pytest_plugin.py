@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture
-def raftpay_memory() -> Iterator["InMemoryClient"]:
+def raftpay_memory() -> Iterator[InMemoryClient]:
     """An InMemoryClient with an empty ledger for this test alone. It needs no nodes and no server extra."""
     from raftpay.testing import InMemoryClient  # noqa: PLC0415  see the top of the file
 
@@ -27,7 +27,7 @@ def raftpay_memory() -> Iterator["InMemoryClient"]:
 
 
 @pytest.fixture
-def raftpay_gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator["GatewayServer"]:
+def raftpay_gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GatewayServer]:
     """One node with an empty ledger for this test alone, with the HTTP API at `url`, and `send_webhooks_to(url)`."""
     _check_server_extra()
     from raftpay.testing.gateway import GatewayServer  # noqa: PLC0415  see the top of the file
@@ -37,19 +37,19 @@ def raftpay_gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator["Gatew
 
 
 @pytest.fixture(scope="session")
-def raftpay_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator["LocalCluster"]:
+def raftpay_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """A three-node cluster that all tests share; connect to its `addresses`. Give each test its own account ids."""
     yield from _run_cluster(tmp_path_factory.mktemp("raftpay"))
 
 
 @pytest.fixture
-def raftpay_fresh_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator["LocalCluster"]:
+def raftpay_fresh_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """A new, empty cluster for one test. The test can call its methods `kill`, `pause` and `start_node`."""
     yield from _run_cluster(tmp_path_factory.mktemp("raftpay"))
 
 
 @pytest.fixture
-def raftpay_client(raftpay_cluster: "LocalCluster") -> Iterator["Client"]:
+def raftpay_client(raftpay_cluster: LocalCluster) -> Iterator[Client]:
     """A Client of `raftpay_cluster`, closed after the test."""
     from raftpay.client import Client  # noqa: PLC0415  see the top of the file
 
@@ -67,7 +67,7 @@ def _check_server_extra() -> None:
         )
 
 
-def _run_cluster(folder: Path) -> Iterator["LocalCluster"]:
+def _run_cluster(folder: Path) -> Iterator[LocalCluster]:
     _check_server_extra()
     from raftpay.local.cluster import LocalCluster  # noqa: PLC0415  see the top of the file
 

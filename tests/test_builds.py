@@ -1,5 +1,6 @@
 """What starts, and what refuses to, when the extensions are missing or stale."""
 
+import ast
 import shutil
 import subprocess
 import sys
@@ -11,6 +12,7 @@ import hatch_build
 from raftpay.admin.probe import probe
 from raftpay.config import load
 from raftpay.local.cluster import LocalCluster
+from raftpay.native.sources import Sources
 from tests.manual import ROOT
 from tests.waiting import wait_until
 
@@ -170,3 +172,13 @@ def test_a_program_that_outlives_its_build_is_told_to_restart(clone: Path) -> No
     late = run(sys.executable, "-c", f"import raftpay, shutil; shutil.rmtree('{sources.built}'); raftpay.Client")
 
     assert "raftpay has changed since this program started. Restart it" in late.stderr
+
+
+@pytest.mark.fast
+def test_a_compiled_module_has_no_syntax_that_cython_misreads() -> None:
+    """It compiles `except A, B:` without a warning, as `except A as B:`. Ruff is told not to write that."""
+    typed = [source for source in Sources(ROOT).modules.values() if source.suffix == ".py"]
+
+    assert typed
+    for source in typed:
+        ast.parse(source.read_text(), source, feature_version=(3, 11))

@@ -39,7 +39,7 @@ def try_sample(time_s: float, pid: int, folder: Path) -> Sample | None:
     try:
         Path(f"/proc/{pid}/clear_refs").write_text(_RESET_PEAK)
         files = [Path(os.path.realpath(link)) for link in Path(f"/proc/{pid}/fd").iterdir()]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     disk_bytes = 0
     for parent, _, names in os.walk(folder):

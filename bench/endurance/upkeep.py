@@ -75,7 +75,7 @@ class Upkeep:
                 client.hand_over(successor)
         self.done[LEADER_CHANGES] += self._leader() != leader
 
-    def _steps(self) -> Generator[None, None, None]:
+    def _steps(self) -> Generator[None]:
         for name in cycle(name for name in HOSTS if name != WIPED):
             yield from self._cut_off(name, BY_LOG)
             yield from self._cut_off(_FAR_BEHIND, BY_SNAPSHOT)

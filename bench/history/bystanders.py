@@ -26,7 +26,7 @@ class Latencies:
     payments_ms: list[float] = field(default_factory=list)
     balances_ms: list[float] = field(default_factory=list)
 
-    def against(self, calm: "Latencies") -> str:
+    def against(self, calm: Latencies) -> str:
         payments = _compared(self.payments_ms, calm.payments_ms)
         return f"\n  payments: {payments}\n  balances: {_compared(self.balances_ms, calm.balances_ms)}"
 

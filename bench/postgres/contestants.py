@@ -77,7 +77,7 @@ class Contestant(Protocol):
 class PythonClient:
     """A process of python_client.py or workers.py."""
 
-    def __init__(self, process: "subprocess.Popen[str]") -> None:
+    def __init__(self, process: subprocess.Popen[str]) -> None:
         self.process = process
         self.answer()
 
@@ -130,7 +130,7 @@ class Deployment:
         assert self.gateway.stdout is not None
         self.url = (self.gateway.stdout.readline() or sys.exit("the gateway has not started")).split()[1]
 
-    def _start(self, *arguments: object, **variables: str) -> "subprocess.Popen[str]":
+    def _start(self, *arguments: object, **variables: str) -> subprocess.Popen[str]:
         environment = self._environment | {"BENCH_TOKEN": self.token} | variables
         return self._stack.enter_context(running([sys.executable, *arguments], env=environment, **_PIPES))
 

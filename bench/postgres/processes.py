@@ -35,7 +35,7 @@ def find_program(name: str, package: str, folder: Path | None = None) -> Path:
 @contextlib.contextmanager
 def running(
     command: Sequence[object], stop: signal.Signals = signal.SIGKILL, **options: Any
-) -> Iterator["subprocess.Popen[str]"]:
+) -> Iterator[subprocess.Popen[str]]:
     """Run a program for the time of the block, and then end it with the signal `stop`."""
     with subprocess.Popen([*map(str, command)], text=True, **options) as process:
         try:

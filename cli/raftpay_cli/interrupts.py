@@ -9,7 +9,7 @@ from typing import Any
 
 @contextlib.contextmanager
 def stop_on_interrupt(
-    task: "asyncio.Future[Any]", stop: Callable[[], None], say: Callable[[str], None]
+    task: asyncio.Future[Any], stop: Callable[[], None], say: Callable[[str], None]
 ) -> Iterator[None]:
     """Within the block, make the first Ctrl-C (or SIGTERM) call `stop`, and the second cancel the task.
 

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import msgspec
@@ -27,8 +27,6 @@ from raftpay_cli.root import print_error
 from raftpay_cli.settings import CliSettings
 
 Record = AccountRecord | TransferRecord | TransactionRecord
-T = TypeVar("T")
-Query = TypeVar("Query", bound=msgspec.Struct)
 
 
 @contextlib.contextmanager
@@ -107,7 +105,9 @@ def report_limit(settings: CliSettings, client: Client) -> str:
     return prefix
 
 
-def fetch_up_to(ask: Callable[[Query], Iterable[T]], query: Query, limit: int) -> tuple[list[T], bool]:
+def fetch_up_to[Query: msgspec.Struct, T](
+    ask: Callable[[Query], Iterable[T]], query: Query, limit: int
+) -> tuple[list[T], bool]:
     """Run a paged query, and return its first `limit` items and whether there are more."""
     items = ask(msgspec.structs.replace(query, limit=min(limit + 1, QUERY_LIMIT_MAX)))
     fetched = [*islice(items, min(limit + 1, sys.maxsize))]

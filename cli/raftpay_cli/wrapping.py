@@ -15,7 +15,7 @@ def wrapped_for(stream: TextIO, text: str, *, indent: int = 0) -> str:
     """Return the text as it should be printed to this stream. `indent` is the column of continuation lines."""
     try:
         width = os.get_terminal_size(stream.fileno()).columns
-    except (OSError, ValueError):  # The stream is not a terminal.
+    except OSError, ValueError:  # The stream is not a terminal.
         return text
     if not width:
         return text

@@ -15,13 +15,13 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
 from raftpay.errors import ConfigError, ProtocolError
 from raftpay.health.status_checks import why_not_ready
-from raftpay.protocol import LookupRequest, NodeStatus, Operation, Operations, Reply, Request, RequestType, Token
+from raftpay.protocol import LookupRequest, NodeStatus, Operation, Operations, Request, Token
 from raftpay.wire.names import dns_problem
 from raftpay.wire.rpc import RpcDecoder, RpcResponse, decode_value, encode_request
 from raftpay.wire.sockets import connect
@@ -40,8 +40,6 @@ _SILENT: Final = (
     "it does not answer. Read its log; if it is not running, start it with `raftpay node run`, or under `raftpay up`, "
     "with `raftpay local start`"
 )
-
-T = TypeVar("T")
 
 
 def probe(address: str, *, timeout_s: float = TIMEOUT_S, certificate: Path | None = None) -> NodeStatus | None:
@@ -224,7 +222,7 @@ def wait_for(problem_of: Callable[..., str], *subject: str, deadline_s: float, c
     return problem
 
 
-def ask(
+def ask[RequestType: Request, Reply](
     address: str,
     operation: Operation[RequestType, Reply],
     request: RequestType,
@@ -246,7 +244,7 @@ def ask(
     return decode_value(operation.reply_decoder, answer.result)
 
 
-def call(
+def call[RequestType: Request](
     address: str,
     operation: Operation[RequestType, Any],
     request: RequestType,
@@ -271,7 +269,7 @@ def call(
                 if answer.error is not None:
                     raise ProtocolError(f"{address} refuses: {answer.error.message}")
             return _response(connection, operation, request, deadline)
-    except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
+    except ssl.SSLEOFError, ssl.SSLZeroReturnError:
         return None
     except ssl.SSLError as error:
         raise ProtocolError(f"no secure connection to {address}: {explain(error)}") from error
@@ -279,7 +277,7 @@ def call(
         return None
 
 
-def _response(
+def _response[RequestType: Request](
     connection: socket.socket, operation: Operation[RequestType, Any], request: RequestType, deadline: float
 ) -> RpcResponse | None:
     """Send a request on an open connection and return the response, or None if the connection closes first."""
@@ -295,7 +293,7 @@ def _response(
     return None
 
 
-def ask_all(addresses: Mapping[str, str], query: Callable[[str], T]) -> dict[str, T]:
+def ask_all[T](addresses: Mapping[str, str], query: Callable[[str], T]) -> dict[str, T]:
     """Call `query` for all addresses in parallel, and return the results under the same names, in the same order."""
     with ThreadPoolExecutor(max_workers=max(1, len(addresses))) as threads:
         return dict(zip(addresses, threads.map(query, addresses.values()), strict=True))

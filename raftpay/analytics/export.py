@@ -403,7 +403,7 @@ class _Run:
         if account + self._accounts_max < _ends(segment)[1]:
             until_ns = min(until_ns, time_after_accounts(segment, account + self._accounts_max))
         # The step ends at `until_ns`, but never before its own start.
-        rows_end, accounts_end = map(max, ends_before(segment, until_ns), (row, account))
+        rows_end, accounts_end = map(max, ends_before(segment, until_ns), (row, account), strict=True)
         until_ns = max(reached_ns, min(until_ns, segment.time + 1, source.until))
         if (rows_end, accounts_end, until_ns) == (row, account, reached_ns):
             return None

@@ -182,9 +182,7 @@ def empty_files(tables: Sequence[str], layout: ExportLayout) -> Iterator[bytes]:
             yield _parquet(connection, "FROM exported")
 
 
-def _select(
-    connection: "DuckDBPyConnection", table: str, layout: ExportLayout, *, rows: range, accounts: range
-) -> None:
+def _select(connection: DuckDBPyConnection, table: str, layout: ExportLayout, *, rows: range, accounts: range) -> None:
     """Create the DuckDB table `exported`, with what the export's `table` gets from these rows and accounts."""
     added_in_version_2 = ("is_internal", *(CARD_COLUMNS if table == "transfers" else ()))
     columns = "*" if layout.version > 1 else f"* EXCLUDE ({', '.join(added_in_version_2)})"
@@ -194,7 +192,7 @@ def _select(
 
 
 @contextmanager
-def _database_with(segments: Sequence[SegmentColumns]) -> Iterator["DuckDBPyConnection"]:
+def _database_with(segments: Sequence[SegmentColumns]) -> Iterator[DuckDBPyConnection]:
     """Yield a DuckDB database in memory with the views over `segments`. DuckDB's errors become StorageError."""
     duckdb = import_module("duckdb")
     offline = {"autoinstall_known_extensions": False, "autoload_known_extensions": False}
@@ -215,7 +213,7 @@ def _database_with(segments: Sequence[SegmentColumns]) -> Iterator["DuckDBPyConn
 
 
 def _load_other_accounts(
-    connection: "DuckDBPyConnection", segment: SegmentColumns, ids: Sequence[str], currencies: Sequence[str]
+    connection: DuckDBPyConnection, segment: SegmentColumns, ids: Sequence[str], currencies: Sequence[str]
 ) -> None:
     """Insert into DuckDB the id and currency of each account that the segment's rows use but that it does not have."""
     used = segment.moves.accounts
@@ -228,7 +226,7 @@ def _load_other_accounts(
         connection.execute("INSERT INTO recent_accounts BY NAME SELECT * FROM others")
 
 
-def _files_by_day(connection: "DuckDBPyConnection", table: str) -> Iterator[DayFile]:
+def _files_by_day(connection: DuckDBPyConnection, table: str) -> Iterator[DayFile]:
     """Yield a Parquet file for each UTC day that has rows in the DuckDB table `exported`."""
     days = connection.execute(f"SELECT timestamp // {_DAY_NS}, count(*) FROM exported GROUP BY 1 ORDER BY 1").fetchall()
     for day, count in days:
@@ -240,7 +238,7 @@ def day_of(time_ns: int) -> date:
     return date(1970, 1, 1) + timedelta(days=time_ns // _DAY_NS)
 
 
-def _parquet(connection: "DuckDBPyConnection", query: str) -> bytes:
+def _parquet(connection: DuckDBPyConnection, query: str) -> bytes:
     """Return the result of the query as the bytes of a Parquet file."""
     # The file is written in memory, so that a killed export leaves no copy of the ledger in the temporary folder.
     with memory_file(b"") as path:

@@ -23,7 +23,7 @@ from importlib import import_module
 from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
@@ -59,7 +59,6 @@ _NODES: Final = ("SELECT_NODE", "SET_OPERATION_NODE", "RECURSIVE_CTE_NODE", "CTE
 _TABLE_FUNCTIONS: Final = ("range", "generate_series", "unnest", "repeat")
 
 Value = Any
-Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +115,7 @@ def run_sql(
         return SqlResult(answer.columns, rows)
 
 
-def _connect(files: Sequence[str], settings: Mapping[str, str]) -> "DuckDBPyConnection":
+def _connect(files: Sequence[str], settings: Mapping[str, str]) -> DuckDBPyConnection:
     """Open a database in memory that can read only these files, and whose settings no query can change."""
     connection: DuckDBPyConnection = import_module("duckdb").connect(
         ":memory:", config={**settings, "autoinstall_known_extensions": False}
@@ -152,7 +151,7 @@ def _then_close(rows: Iterator[tuple[Value, ...]], opened: ExitStack) -> Iterato
         yield from rows
 
 
-def _load_segments(connection: "DuckDBPyConnection", manifests: Sequence[Manifest]) -> None:
+def _load_segments(connection: DuckDBPyConnection, manifests: Sequence[Manifest]) -> None:
     """Create the table `segments`, with a row for each manifest."""
     numbers = ("number", "first_row", "rows", "failed", "accounts", "time")
     lines = [
@@ -177,7 +176,7 @@ def _load_segments(connection: "DuckDBPyConnection", manifests: Sequence[Manifes
     connection.unregister("rows_to_load")
 
 
-def _parse_read_only(connection: "DuckDBPyConnection", query: str) -> dict[str, Value]:
+def _parse_read_only(connection: DuckDBPyConnection, query: str) -> dict[str, Value]:
     """Return DuckDB's syntax tree of the query. Raises QueryError unless the query is a single read-only SELECT."""
     kinds = ", ".join(statement.type.name for statement in connection.extract_statements(query))
     if kinds != "SELECT":
@@ -189,7 +188,7 @@ def _parse_read_only(connection: "DuckDBPyConnection", query: str) -> dict[str, 
     return tree
 
 
-def _answer(connection: "DuckDBPyConnection", query: str, files: Sequence[str]) -> SqlResult:
+def _answer(connection: DuckDBPyConnection, query: str, files: Sequence[str]) -> SqlResult:
     """Run the query and return its result. An error that names one of the segment `files` counts as damage."""
     duckdb_error = import_module("duckdb").Error
     relation = connection.sql(query)
@@ -216,7 +215,7 @@ def _answer(connection: "DuckDBPyConnection", query: str, files: Sequence[str]) 
     return SqlResult(_unique_names(relation.columns), (with_times(row) for row in _rows(cursor, duckdb_error, files)))
 
 
-def configure_connection(connection: "DuckDBPyConnection", *also_off: str) -> None:
+def configure_connection(connection: DuckDBPyConnection, *also_off: str) -> None:
     """Make DuckDB's results independent of this machine's time zone, and turn off an optimizer that has a bug.
 
     In DuckDB 2.0.1, the optimizer `common_subplan` can add up the postings of all accounts under a single account.
@@ -230,7 +229,7 @@ def configure_connection(connection: "DuckDBPyConnection", *also_off: str) -> No
 
 
 def load_recent(
-    connection: "DuckDBPyConnection", recent: Sequence[SegmentColumns], filled: Sequence[TableSchema] = TABLES
+    connection: DuckDBPyConnection, recent: Sequence[SegmentColumns], filled: Sequence[TableSchema] = TABLES
 ) -> None:
     """Create a DuckDB table `recent_NAME` for each stored table, and copy the `recent` segments' rows into them.
 
@@ -254,7 +253,7 @@ def part_of(columns: TableColumns, rows: range) -> TableColumns:
     return TableColumns(columns.table, rows.start, texts, numbers)
 
 
-def _call_interruptibly(connection: "DuckDBPyConnection", work: Callable[[], Result]) -> Result:
+def _call_interruptibly[Result](connection: DuckDBPyConnection, work: Callable[[], Result]) -> Result:
     """Call a function in another thread, so that Ctrl-C can interrupt it: DuckDB ignores signals while it works."""
     with ThreadPoolExecutor(1) as executor:
         future = executor.submit(work)
@@ -303,7 +302,7 @@ def _check_only_reads(part: Value) -> None:
 
 
 def _rows(
-    cursor: "DuckDBPyConnection", duckdb_error: type[Exception], files: Sequence[str]
+    cursor: DuckDBPyConnection, duckdb_error: type[Exception], files: Sequence[str]
 ) -> Iterator[tuple[Value, ...]]:
     try:
         while rows := _call_interruptibly(cursor, lambda: cursor.fetchmany(_FETCHED_ROWS)):

@@ -34,7 +34,7 @@ _ZONED_FUNCTIONS: Final = {
 _ZONED_TYPE: Final = re.compile(r"TIMESTAMPTZ|TIMESTAMP WITH TIME ZONE", re.IGNORECASE)
 
 
-def in_utc(connection: "DuckDBPyConnection", query: str, tree: Node) -> str:
+def in_utc(connection: DuckDBPyConnection, query: str, tree: Node) -> str:
     """Return the query, rewritten if DuckDB would otherwise mishandle its time zones. Raises QueryError.
 
     `tree` is the query as `json_serialize_sql` returns it, and is modified in place.
@@ -58,17 +58,17 @@ def in_utc(connection: "DuckDBPyConnection", query: str, tree: Node) -> str:
     return _sql_of_tree(connection, tree) if has_zoned_texts and _rewrite_texts(tree, plan) else query
 
 
-def _plan(connection: "DuckDBPyConnection", query: str) -> Node:
+def _plan(connection: DuckDBPyConnection, query: str) -> Node:
     """Return DuckDB's plan for the query as JSON. It has the type of each expression, or else an error message."""
     plan: Node = json.loads(connection.execute("SELECT json_serialize_plan(?::VARCHAR)", [query]).fetchall()[0][0])
     return plan
 
 
-def _sql_of_tree(connection: "DuckDBPyConnection", tree: Node) -> str:
+def _sql_of_tree(connection: DuckDBPyConnection, tree: Node) -> str:
     return str(connection.execute("SELECT json_deserialize_sql(?::JSON)", [json.dumps(tree)]).fetchall()[0][0])
 
 
-def _parse_expression(connection: "DuckDBPyConnection", expression: str) -> Node:
+def _parse_expression(connection: DuckDBPyConnection, expression: str) -> Node:
     """Return the syntax tree of a single SQL expression."""
     parsed = connection.execute("SELECT json_serialize_sql(?::VARCHAR)", [f"SELECT {expression}"]).fetchall()[0][0]
     item: Node = json.loads(parsed)["statements"][0]["node"]["select_list"][0]

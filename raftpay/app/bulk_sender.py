@@ -9,7 +9,7 @@ skipped one can never be added afterwards. An import therefore stops at its firs
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate, groupby
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -19,8 +19,6 @@ from raftpay.client import Client, Outcome, TransactionOutcome
 from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.ledger import BATCH_EVENTS_MAX, Account, Result, Transaction, Transfer
 from raftpay.ledger.flags import LINKED
-
-Some = TypeVar("Some", bound=Event)
 
 # The most events in a batch, unless one linked chain is longer. Each batch gets its own timeout.
 BATCH_EVENTS: Final = 500
@@ -139,7 +137,7 @@ def _create(client: Client, batch: list[Any]) -> Sequence[Outcome[Any]]:
     return client.create_transactions(batch, sent_before=True)
 
 
-def batches(events: Iterable[Some]) -> list[list[Some]]:
+def batches[Some: Event](events: Iterable[Some]) -> list[list[Some]]:
     """Split events into batches that mix neither event types nor imported with ordinary events.
 
     Raises ConfigError if a linked chain mixes types or is too long.
@@ -154,7 +152,7 @@ def batches(events: Iterable[Some]) -> list[list[Some]]:
     return planned
 
 
-def _chains(events: Iterable[Some]) -> Iterator[list[Some]]:
+def _chains[Some: Event](events: Iterable[Some]) -> Iterator[list[Some]]:
     """Group events into linked chains. The last chain may be unterminated, in which case the ledger refuses it."""
     chain: list[Some] = []
     for event in events:

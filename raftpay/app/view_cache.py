@@ -9,7 +9,7 @@ is the set of the built-in currencies.
 
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -20,8 +20,6 @@ from raftpay.ledger import AccountRecord, Change, TransactionRecord, TransferRec
 from raftpay.money.units import FIXED, NO_UNITS, Units
 
 AnyRecord = AccountRecord | TransferRecord | TransactionRecord | Change
-Record = TypeVar("Record", bound=AnyRecord)
-View = TypeVar("View")
 
 # A currency's decimal places are cached only this long, because an operator or a restore can change them at any time.
 _AGE_S_MAX: Final = 1.0
@@ -46,7 +44,9 @@ async def units_for(client: AsyncClient, currencies: Iterable[str]) -> Units:
     return units
 
 
-async def views_of(client: AsyncClient, view: Callable[[Record, Units], View], records: Sequence[Record]) -> list[View]:
+async def views_of[Record: AnyRecord, View](
+    client: AsyncClient, view: Callable[[Record, Units], View], records: Sequence[Record]
+) -> list[View]:
     """Convert records to JSON views with `view`, such as `TransferView.of`. Raises ClientError."""
     currencies = _currencies(records)
     units = NO_UNITS if currencies <= FIXED else await units_for(client, currencies)

@@ -463,7 +463,7 @@ class RestoreRecipe:
     states: Mapping[int, SavedState]
     # A fallback for a damaged snapshot: it returns a recipe for the same ledger that starts from an older snapshot, or
     # raises Rejected if the log has a gap after that one. None if this recipe starts from an empty ledger.
-    older: "Callable[[], RestoreRecipe] | None" = None
+    older: Callable[[], RestoreRecipe] | None = None
     # Further blocks of the backup, sorted by first entry, among which to find a replacement for a damaged block.
     spares: Sequence[LogBlock] = ()
     # If this is set, the rebuild ends before the entry that makes a transfer, which must come by entry `index`. It
@@ -481,7 +481,7 @@ class RestoreRecipe:
 class EarlierHistory(Protocol):
     """Loads older parts of one cluster's backup on demand. All methods raise StorageError."""
 
-    def part(self, start_max: int, last: int) -> "BackupHistory":
+    def part(self, start_max: int, last: int) -> BackupHistory:
         """Load the states and blocks from the newest snapshot at or before `start_max` up to entry `last`."""
 
     def oldest_states(self) -> list[SavedState]:

@@ -86,7 +86,7 @@ class MissingHistory:
                 # A large file is stored in pieces. `is_thorough` checks them against the file's list of its pieces,
                 # instead of only counting them.
                 incomplete = incomplete_files(objects, wanted, listed, is_thorough=True)
-            except (ConfigError, StorageError):
+            except ConfigError, StorageError:
                 continue
             if not incomplete:
                 _content(objects, min(files, key=lambda file: file.size_bytes))  # This tests the key.

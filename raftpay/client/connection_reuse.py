@@ -50,14 +50,14 @@ _UNUSED_CONTEXT: Final = TlsContext(PROTOCOL_TLS_CLIENT)
 class _ReusableConnection(Connection):
     """One client's use of a socket, which it has either dialled or taken over from another client."""
 
-    def __init__(self, address: str, pool: "_ReusingPool") -> None:
+    def __init__(self, address: str, pool: _ReusingPool) -> None:
         super().__init__(address, pool._timeouts, pool.chooser.track)
         self.pool: Final = pool
         self._is_taken_over = False
         # The greeting that went out together with the login, and its reply. It is None once `ask` has used it.
         self._early_greeting: tuple[Greeting, asyncio.Future[ReplyOrError]] | None = None
 
-    def take_over(self, previous: "_ReusableConnection") -> None:
+    def take_over(self, previous: _ReusableConnection) -> None:
         """Move the socket of an idle connection to this one. To its own client, `previous` then looks closed."""
         assert previous.is_idle
         previous.is_open = False
@@ -182,7 +182,7 @@ class _NodeSockets:
 class _ReusingPool(ConnectionPool):
     """The pool of one TokenClient, which gets its sockets from SharedSockets instead of dialling them itself."""
 
-    def __init__(self, client: "TokenClient", timeouts: SilenceTimeouts, **options: Any) -> None:
+    def __init__(self, client: TokenClient, timeouts: SilenceTimeouts, **options: Any) -> None:
         super().__init__(timeouts, **options)
         self._client = client
 

@@ -37,13 +37,13 @@ class Destination(Enum):
     ANY_CLUSTER = 3
 
     @classmethod
-    def of_read(cls, read: Read) -> "Destination":
+    def of_read(cls, read: Read) -> Destination:
         if read == "linearizable":
             return cls.LEADER
         return cls.ANY_CLUSTER if read == "local" else cls.ANY_NODE
 
     @classmethod
-    def of_call(cls, operation: object, request: object, read: Read) -> "Destination":
+    def of_call(cls, operation: object, request: object, read: Read) -> Destination:
         """Return which nodes may answer a call. Queries about the cluster, such as `status`, need no leader."""
         if isinstance(operation, Write):
             return cls.LEADER
@@ -105,7 +105,7 @@ class Router:
         # The requests in progress that may go to one particular node only, each with that node's address.
         self.pinned: dict[RoutedRequest, str] = {}
 
-    def fresh_copy(self) -> "Router":
+    def fresh_copy(self) -> Router:
         """Return a router with the same addresses but no requests in progress, for use in another loop or process."""
         router = Router(self._given, random.Random())
         router.addresses = list(self.addresses)

@@ -53,7 +53,7 @@ class ArmingState(Struct, frozen=True, kw_only=True, omit_defaults=True):
     # The HMAC that `sealed` adds, or "" if there is no decryption key.
     seal: str = ""
 
-    def sealed(self, keys: BackupKeys) -> "ArmingState":
+    def sealed(self, keys: BackupKeys) -> ArmingState:
         """Return a copy with an HMAC, made with the backup's decryption key, that proves that the standby wrote it.
 
         Without that key, somebody with write access to the target can prevent a promotion, but can make up neither an

@@ -93,7 +93,7 @@ def _access_changes(entries: Iterable[Entry]) -> Iterator[Access]:
         try:
             command = command_in(entry.payload[1:])
             requests = decode_command(command).requests if command else []
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             continue  # No node has applied this entry, which may be the one that the recovery leaves out.
         for request in requests:
             events = [step.request for step in request.steps] if isinstance(request, ReplaySteps) else [request]

@@ -86,7 +86,7 @@ class Acceptor:
         for _ in range(_DROPS_PER_TURN_MAX):
             try:
                 connection, _address = self._listener.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 return
             except OSError as error:  # Files or memory have run out.
                 self._warnings.write((error.errno,), reason=error)

@@ -37,9 +37,9 @@ _LINGER_S: Final = 2.0
 
 
 class HttpRequest(ParsedRequest, kw_only=True):
-    connection: "HttpConnection"
+    connection: HttpConnection
     # The reply, if the handler has begun to stream it.
-    stream: "ReplyStream | None" = None
+    stream: ReplyStream | None = None
 
     @property
     def remote(self) -> str:
@@ -115,7 +115,7 @@ class HttpConnection(asyncio.Protocol):
         self,
         answer: Callable[[HttpRequest], Awaitable[HttpReply | None]],
         by_token: ConnectionsByToken,
-        tasks: dict["HttpConnection", asyncio.Task[None]],
+        tasks: dict[HttpConnection, asyncio.Task[None]],
         *,
         connections_max: int,
         idle_s_max: float,
@@ -275,7 +275,7 @@ class HttpConnection(asyncio.Protocol):
                 async with asyncio.timeout(_LINGER_S):
                     while await self.read_body(request):
                         continue
-        except (ConnectionError, TimeoutError):
+        except ConnectionError, TimeoutError:
             return False
         return request.keep_alive
 

@@ -35,6 +35,6 @@ async def download(call: ApiCall, media_type: str, pieces: AsyncGenerator[bytes]
             await call.write(first)
             async for piece in pieces:
                 await call.write(piece)
-        except (ClientError, ConfigError, ConnectionError, QueryError):
+        except ClientError, ConfigError, ConnectionError, QueryError:
             call.abort()
     return call.stream

@@ -5,7 +5,7 @@ ISO 4217 currencies (`FIXED`) are built in, and the others (`Units`) must be fet
 """
 
 from collections.abc import Awaitable, Callable
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from msgspec import Meta, Struct, structs
 
@@ -19,8 +19,6 @@ from raftpay.gateway.routes import REPEAT, REPLAYED, ApiCall
 from raftpay.ledger import AccountRecord, Result, TransferRecord
 from raftpay.money.units import FIXED, NO_UNITS, Units
 from raftpay.times import with_offset
-
-Record = TypeVar("Record")
 
 
 class ApiInput(Struct, frozen=True, forbid_unknown_fields=True, gc=False):
@@ -57,16 +55,16 @@ class SearchParams(PageParams, frozen=True):
             raise problem("field", "id: found other filters beside it, expected it alone", field="id")
 
 
-def require_record(records: list[Record | None], what: str, id_: str) -> Record:
+def require_record[Record](records: list[Record | None], what: str, id_: str) -> Record:
     """Return the only record of a single-id lookup, or raise a 404 problem if it does not exist."""
     if records[0] is None:
         raise problem("not_found", f"there is no {what} {id_!r}, or your token may not see it")
     return records[0]
 
 
-async def read_back(
-    call: ApiCall, look_up: Callable[[list[str]], Awaitable[list[view_cache.Record | None]]], id_: str
-) -> tuple[view_cache.Record, Units]:
+async def read_back[Record: view_cache.AnyRecord](
+    call: ApiCall, look_up: Callable[[list[str]], Awaitable[list[Record | None]]], id_: str
+) -> tuple[Record, Units]:
     """Look up a record that was just written, and its currency's decimals. Use it if the node's reply lacked them."""
     try:
         (record,) = await look_up([id_])
@@ -78,9 +76,9 @@ async def read_back(
         raise _read_back_failed(error.args[0]) from error
 
 
-async def record_view(
-    call: ApiCall, view: Callable[[view_cache.Record, Units], view_cache.View], record: view_cache.Record
-) -> view_cache.View:
+async def record_view[Record: view_cache.AnyRecord, View](
+    call: ApiCall, view: Callable[[Record, Units], View], record: Record
+) -> View:
     """Convert one ledger record to its JSON view, fetching the decimals of its currency if necessary."""
     if isinstance(record, (AccountRecord, TransferRecord)) and record.currency in FIXED:
         return view(record, NO_UNITS)

@@ -12,7 +12,7 @@ and its *target* is the URL in that line. httptools leaves these rules of RFC 91
 import re
 from collections import deque
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrade, HttpRequestParser
 from msgspec import Struct
@@ -68,10 +68,7 @@ class ParsedRequest(Struct):
         return data
 
 
-RequestT = TypeVar("RequestT", bound=ParsedRequest)
-
-
-class RequestReader(Generic[RequestT]):
+class RequestReader[RequestT: ParsedRequest]:
     """Appends each request to `requests` once its head is whole, and then adds its body as that arrives."""
 
     def __init__(self, make_request: Callable[[str, str, str, CIMultiDict[str], bool], RequestT]) -> None:

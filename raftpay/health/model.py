@@ -323,8 +323,8 @@ class DecisionTree(Struct, frozen=True, omit_defaults=True, forbid_unknown_field
 
     signal: str = ""
     limit: float = 0.0
-    above: "DecisionTree | None" = None
-    below: "DecisionTree | None" = None
+    above: DecisionTree | None = None
+    below: DecisionTree | None = None
     cause: Cause | None = None
 
     def decide(self, signals: Signals) -> Cause | None:
@@ -339,7 +339,7 @@ class DecisionTree(Struct, frozen=True, omit_defaults=True, forbid_unknown_field
             for step in self._path(signals)[:-1]
         ]
 
-    def _path(self, signals: Signals) -> list["DecisionTree"]:
+    def _path(self, signals: Signals) -> list[DecisionTree]:
         """Return the branches that the signals lead through, from the root, followed by the leaf."""
         path = [self]
         step = self

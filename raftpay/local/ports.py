@@ -82,6 +82,6 @@ def _ephemeral_low() -> int:
     """Return the lowest port of the kernel's ephemeral range."""
     try:
         return int(_EPHEMERAL_RANGE.read_text().split()[0])
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         # This is where Linux begins its ephemeral ports by default. Other systems begin higher.
         return 32_768

@@ -198,7 +198,7 @@ class Supervisor:
                 answer = ControlReply(error=str(error), is_misuse=isinstance(error, ConfigError))
             writer.write(encode(answer))
             await writer.drain()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             # The client has disconnected or sent an overlong line, so nobody is waiting for a reply.
             return
         finally:

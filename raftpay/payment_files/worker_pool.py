@@ -95,7 +95,7 @@ class WorkerHandle(asyncio.Protocol):
     """
 
     process: subprocess.Popen[bytes]
-    events: "asyncio.Queue[tuple[WorkerHandle, bytes] | None]"
+    events: asyncio.Queue[tuple[WorkerHandle, bytes] | None]
     # The event loop's time at which the process was started.
     started_at: float
     # Whether the worker has answered the setup message, and so may be given batches.

@@ -73,7 +73,7 @@ class PlanItem(Struct, frozen=True, array_like=True):
     # It is None if no newer change could do that.
     affected: Affected | None = None
 
-    def with_verdict(self, verdict: PlanVerdict, why: str) -> "PlanItem":
+    def with_verdict(self, verdict: PlanVerdict, why: str) -> PlanItem:
         """Return a copy that will not be replayed, for the reason `why`."""
         return replace(self, step=None, verdict=verdict, why=why)
 

@@ -77,4 +77,4 @@ def _sealed_refusals(archive: Archive, manifest: Manifest) -> Iterator[tuple[str
         return  # A segment from before command version 4 has only the ids.
     results = failed.numbers["result"].tolist()
     places = failed.numbers["place"].tolist()
-    yield from zip(failed.texts["id"], map(Refusal, results, places, failed.texts["caller"]), strict=True)
+    yield from zip(failed.texts["id"], map(Refusal, results, places, failed.texts["caller"], strict=True), strict=True)

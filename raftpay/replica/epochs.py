@@ -49,7 +49,7 @@ class Epoch(Struct, frozen=True, array_like=True):
     # a recovery may have lost payments.
     lineage: int = 0
     # The epoch that this ledger was restored from, or None if the ledger began empty.
-    origin: "Epoch | None" = None
+    origin: Epoch | None = None
     # The index of the last log entry that was copied from the ledger that this one was restored from.
     index: int = 0
     # The time up to which this ledger was restored. Later payments of the original ledger may be missing.
@@ -78,7 +78,7 @@ class Epoch(Struct, frozen=True, array_like=True):
         time: int,
         is_copy: bool = False,
         fork: LedgerPosition | None = None,
-    ) -> "Epoch":
+    ) -> Epoch:
         """Return the epoch of a new ledger that is restored from this one. The new ledger starts closed.
 
         `bootstrap_id` identifies the original cluster, and the other arguments become the fields of the same names. A
@@ -98,7 +98,7 @@ class Epoch(Struct, frozen=True, array_like=True):
         )
 
     @property
-    def line(self) -> "list[Epoch]":
+    def line(self) -> list[Epoch]:
         """Return this epoch and all its ancestors, oldest first."""
         return [self] if self.origin is None else [*self.origin.line, self]
 
@@ -132,7 +132,7 @@ class Epoch(Struct, frozen=True, array_like=True):
                 valid = Lineages(valid.first, (*valid.losses, loss))
         return valid
 
-    def is_same(self, other: "Epoch") -> bool:
+    def is_same(self, other: Epoch) -> bool:
         """Return whether two epochs are equal, ignoring the fields that are missing in logs of earlier releases."""
         return _comparable_line(self) == _comparable_line(other)
 

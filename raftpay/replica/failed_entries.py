@@ -80,7 +80,7 @@ def events_in(entries: Iterable[Entry]) -> Iterator[LoggedEvent]:
             # Skip the first byte twice: an entry begins with its type, and a command with its version.
             command = command_in(entry.payload[1:]) if entry.payload[:1] == REGULAR else b""
             requests = msgspec.msgpack.decode(command[1:], type=Command).requests if command else []
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             yield LoggedEvent(entry.index, by="", kind="unreadable")
         else:
             for request in requests:
@@ -126,7 +126,7 @@ def try_read_failure(disk: Disk) -> FailedEntry | None:
         return (
             msgspec.json.decode(read_whole(disk, _MARKER_NAME), type=FailedEntry) if disk.exists(_MARKER_NAME) else None
         )
-    except (StorageError, ValueError, RecursionError):
+    except StorageError, ValueError, RecursionError:
         return None
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from raftpay.protocol import Operation, RequestType
+from raftpay.protocol import Operation, Request
 from raftpay.server.rpc.calls import Call
 from raftpay.server.writes.account_scope import USED_BY_BATCH, AccountsUsed
 from raftpay.server.writes.requests import CheckedRequest
@@ -30,7 +30,7 @@ class HandlerTable:
     def __init__(self) -> None:
         self.rows: Final[dict[Operation[Any, Any], OperationHandler]] = {}  # The types vary by operation.
 
-    def add(
+    def add[RequestType: Request](
         self,
         operation: Operation[RequestType, Any],
         handle: Callable[[Call, RequestType], None],

@@ -200,8 +200,8 @@ async def _run_once(
     on_start: OnStart,
     sighup_received: asyncio.Event,
     *,
-    stop: "asyncio.Future[None]",
-    broken: "asyncio.Future[Exception]",
+    stop: asyncio.Future[None],
+    broken: asyncio.Future[Exception],
 ) -> None:
     """Start a node, and run it until a signal stops it or `raftpay standby rejoin` makes it restart."""
     loop = asyncio.get_running_loop()
@@ -241,9 +241,7 @@ async def _run_once(
     raise EngineStoppedError(f"node {name} stopped itself: {type(error).__name__}: {error}") from error
 
 
-async def _serve(
-    node: Node, stops: "list[asyncio.Future[None]]", broken: "asyncio.Future[Exception]"
-) -> Exception | None:
+async def _serve(node: Node, stops: list[asyncio.Future[None]], broken: asyncio.Future[Exception]) -> Exception | None:
     """Wait for a stop request or a failure. Return None after a graceful stop, or else the fatal error.
 
     After an error the caller must still close the node.
@@ -304,7 +302,7 @@ def tune_allocator() -> None:
         mallopt(_M_ARENA_MAX, 1)
 
 
-def _listen_to_signals(loop: asyncio.AbstractEventLoop, log: BackgroundHandler) -> "asyncio.Future[None]":
+def _listen_to_signals(loop: asyncio.AbstractEventLoop, log: BackgroundHandler) -> asyncio.Future[None]:
     """Return a future that completes at the first stop signal. A second signal exits at once, which loses no data."""
     stop: asyncio.Future[None] = loop.create_future()
 
@@ -323,7 +321,7 @@ def _listen_to_signals(loop: asyncio.AbstractEventLoop, log: BackgroundHandler) 
     return stop
 
 
-def _note_bug(broken: "asyncio.Future[Exception]", context: dict[str, Any]) -> None:
+def _note_bug(broken: asyncio.Future[Exception], context: dict[str, Any]) -> None:
     """Handle an exception that reached the event loop: treat it as a bug, and stop the node by completing `broken`.
 
     An OSError is only logged if it comes from a client's or peer's connection. If it comes from one of our own

@@ -55,7 +55,7 @@ class DataDirectory:
         self._lock_fd = lock_fd
 
     @classmethod
-    def open(cls, path: Path, *, cluster_id: str, node_name: str) -> "DataDirectory":
+    def open(cls, path: Path, *, cluster_id: str, node_name: str) -> DataDirectory:
         """Lock the directory for this node, and create it on first use.
 
         Raises DataDirectoryError if another process uses it, if it belongs to another node or cluster, or if it is no
@@ -71,7 +71,7 @@ class DataDirectory:
         return directory
 
     @classmethod
-    def open_empty(cls, path: Path) -> "DataDirectory":
+    def open_empty(cls, path: Path) -> DataDirectory:
         """Lock an empty directory in order to fill it. No node can start with it until `assign` is called.
 
         Raises DataDirectoryError if it is not empty or another process uses it, and StorageError if the disk fails.

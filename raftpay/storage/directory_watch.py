@@ -136,7 +136,7 @@ def check_files_are_back(path: Path) -> None:
         with closing(Journal.open(disk, JournalOptions(cluster_id=cluster_id, reserve_bytes=0))) as journal:
             is_back = journal.last_index >= note["index"]
         is_back = is_back and _comparable_state(HardStateFile.open(disk, cluster_id)) == note["state"]
-    except (CorruptionError, ValueError):
+    except CorruptionError, ValueError:
         is_back = False
     if not is_back:
         raise DataDirectoryError(

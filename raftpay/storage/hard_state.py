@@ -169,7 +169,7 @@ class HardStateFile:
             return False
         try:
             return _decode(read_whole(self._disk, HARD_STATE_NAME), self._body.cluster_id) == self._body
-        except (CorruptionError, FormatVersionError, DataDirectoryError):
+        except CorruptionError, FormatVersionError, DataDirectoryError:
             return False
 
     def save_again(self) -> None:

@@ -398,7 +398,7 @@ class Journal:
             payloads = self._cache.get_range(run_first, run_last) if is_cached else segment.read(run_first, run_last)
             indexes = range(run_first, run_last + 1)
             terms = segment.terms[run_first - segment.first_index : run_last + 1 - segment.first_index]
-            entries.extend(map(Entry, indexes, terms, payloads))
+            entries.extend(map(Entry, indexes, terms, payloads, strict=True))
             run_first = run_last + 1
         return entries
 

@@ -23,8 +23,8 @@ class ExpectedSegment:
     header: SegmentHeader
     salt: int  # The journal's random number that seeds the crcs of its records.
     # The file offset and the term of each entry, from the header's `first_index` on.
-    offsets: "array[int]"
-    terms: "array[int]"
+    offsets: array[int]
+    terms: array[int]
     # The offset just after the last entry.
     end: int
     # True if nothing more will be appended to the segment. All bytes after `end` must then be zero.

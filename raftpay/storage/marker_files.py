@@ -211,5 +211,5 @@ def read_scrub_position(disk: Disk) -> int:
     """Return the segment that the last scrub reached, or 0 if the file is missing or damaged."""
     try:
         return max(0, int(read_whole(disk, _SCRUB_POSITION_NAME))) if disk.exists(_SCRUB_POSITION_NAME) else 0
-    except (StorageError, ValueError):
+    except StorageError, ValueError:
         return 0

@@ -91,7 +91,7 @@ def file_in_memory(name: str, parts: Iterable[bytes]) -> OverlayFile:
 # `keep_open` leaves half of the usual limit of 1,024 descriptors to the rest of the process.
 _KEPT_OPEN_MAX: Final = 512
 # The disks on which `keep_open` was called, oldest first, as an ordered set. Together they get _KEPT_OPEN_MAX files.
-_disks_with_open_files: Final["weakref.WeakKeyDictionary[OverlayDisk, None]"] = weakref.WeakKeyDictionary()
+_disks_with_open_files: Final[weakref.WeakKeyDictionary[OverlayDisk, None]] = weakref.WeakKeyDictionary()
 
 
 class OverlayDisk:
@@ -182,7 +182,7 @@ class OverlayDisk:
     def free_bytes(self) -> int:
         return self._real.free_bytes()
 
-    def prepare(self, name: str, size: int, *, is_filled: bool = True) -> "_Prepared":
+    def prepare(self, name: str, size: int, *, is_filled: bool = True) -> _Prepared:
         file = self.create(name)
         file.preallocate(size)
         return _Prepared(self, file)

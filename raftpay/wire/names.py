@@ -48,7 +48,7 @@ class _NameLookup:
     Until it succeeds, `addresses` holds the result of the previous lookup of the name, or [] if there is none.
     """
 
-    def __init__(self, host: str, previous: "_NameLookup | None") -> None:
+    def __init__(self, host: str, previous: _NameLookup | None) -> None:
         self._host = host
         self.addresses: list[str] = [] if previous is None else previous.addresses
         # Why the latest lookup that has ended was slow or has failed, or None.

@@ -10,7 +10,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from raftpay.addresses import split_address
 from raftpay.errors import ConfigError, TlsError
@@ -45,8 +45,6 @@ _dial_counts: Final[Counter[str]] = Counter()
 # The kernel ignores connections beyond this many unaccepted ones, and their clients try again only after a second.
 _BACKLOG: Final = 1024
 
-P = TypeVar("P", bound=asyncio.Protocol)
-
 
 async def listen(
     make_protocol: Callable[[], asyncio.Protocol],
@@ -56,7 +54,7 @@ async def listen(
     tls: Callable[[], TlsContext] | None = None,
     is_expected: IsExpected = lambda _: False,
     accepts_per_turn: int = 1,
-) -> "Listener":
+) -> Listener:
     """Accept connections at "host:port". Raises ConfigError if the port is not available.
 
     `key` is the address's name in the cluster file, "peer" or "client", for the error message. `tls` returns the
@@ -102,7 +100,7 @@ class Listener:
             self._handshakes.close()
 
 
-async def dial(
+async def dial[P: asyncio.Protocol](
     make_protocol: Callable[[], P],
     address: str,
     *,
@@ -141,7 +139,7 @@ async def dial(
     raise TlsError(tls_refusal)
 
 
-async def _dial_host(
+async def _dial_host[P: asyncio.Protocol](
     protocol: P,
     host: str,
     port: int,

@@ -87,9 +87,9 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self,
         make_protocol: MakeProtocol,
         context: TlsContext,
-        on_handshake_done: Callable[["TlsTransport", OSError | None], None],
+        on_handshake_done: Callable[[TlsTransport, OSError | None], None],
         *,
-        on_step: Callable[["TlsTransport"], None] | None = None,
+        on_step: Callable[[TlsTransport], None] | None = None,
         server_name: str | None = None,
     ) -> None:
         super().__init__()

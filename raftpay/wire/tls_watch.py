@@ -59,7 +59,7 @@ class CertificateWatch:
 def _version_of(path: Path) -> _Version:
     try:
         status = path.stat()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None  # Loading the file reports why.
     if not stat.S_ISREG(status.st_mode):
         return None  # It may be a pipe, which can be read only once, and so must not be loaded again.

@@ -53,7 +53,7 @@ class ShapedBatch:
     # The holds in this batch that the next batch will post or void.
     holds: Sequence[Transfer] = ()
 
-    def closing(self) -> "ShapedBatch":
+    def closing(self) -> ShapedBatch:
         """Return a final batch that voids this batch's open holds, to end a load cleanly."""
         voids = _finish_holds(self.holds, _F.VOID_PENDING)
         # Every void must get the result CREATED, whose number is 0.

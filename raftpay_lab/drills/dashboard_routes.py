@@ -168,7 +168,7 @@ class DashboardTester:
             self._load = await asyncio.to_thread(self._start_load)
             return self._record_action("load started")
 
-    def _start_load(self) -> "DashboardLoad":
+    def _start_load(self) -> DashboardLoad:
         # This import is deferred, so that `raftpay up` starts faster.
         from raftpay_lab.drills.dashboard_load import DashboardLoad  # noqa: PLC0415
 

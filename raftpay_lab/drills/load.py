@@ -22,7 +22,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from raftpay.client import AsyncClient, NotCommitted, OutcomeUnknown
 from raftpay.errors import LocalClusterError
@@ -36,8 +36,6 @@ WARM_UP_S: Final = 0.5
 _PAUSE_S: Final = 0.02
 # A payer sleeps through a long wait in steps of this length, so that it soon notices when the load is stopped.
 _NAP_S: Final = 0.25
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +149,7 @@ class LoadGenerator(ABC):
             for client in clients:
                 await client.close()
 
-    async def _run_to_completion(
+    async def _run_to_completion[T](
         self, call: Callable[[AsyncClient, T], Awaitable[int]], client: AsyncClient, work: T, began_s: float
     ) -> bool:
         """Retry `call` until it is answered, or return False on giving up. `call` returns how many items it did."""
@@ -171,7 +169,7 @@ class LoadGenerator(ABC):
         return True
 
 
-def run_load(load: Coroutine[None, None, T], *, is_paced: bool = False) -> T:
+def run_load[T](load: Coroutine[None, None, T], *, is_paced: bool = False) -> T:
     """Run a load on a new event loop of the same kind as the nodes use, which is uvloop if it is installed.
 
     A load with a fixed rate (`is_paced`) gets a select() loop instead, the only kind with sub-millisecond timers.

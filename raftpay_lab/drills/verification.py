@@ -23,17 +23,7 @@ from raftpay.client.methods.reads import items_of
 from raftpay.errors import NotCommitted
 from raftpay.ledger import AccountRecord, AccountsQuery, CreateTransferResult, TransferQuery, TransferRecord
 from raftpay.ledger.types import TIME_MAX
-from raftpay.protocol import (
-    AccountsRequest,
-    LookupRequest,
-    Operation,
-    Operations,
-    Read,
-    Reply,
-    Request,
-    RequestType,
-    TransfersRequest,
-)
+from raftpay.protocol import AccountsRequest, LookupRequest, Operation, Operations, Read, Request, TransfersRequest
 from raftpay_lab.drills.load import Payers
 
 # The claim of the main finding. report_page.py looks for this text to tell whether the ledger was verified.
@@ -110,7 +100,7 @@ class NodeReader:
             lambda page: self.ask(Operations.query_transfers, TransfersRequest(page, read=self.read)), query, {}
         )
 
-    def ask(self, operation: Operation[RequestType, Reply], request: RequestType) -> Reply:
+    def ask[RequestType: Request, Reply](self, operation: Operation[RequestType, Reply], request: RequestType) -> Reply:
         return ask_or_raise(self.address, operation, request, certificate=self.certificate)
 
 
@@ -137,7 +127,7 @@ class PaymentTally:
         self.debits[payment.debit_account] += payment.amount
         self.credits[payment.credit_account] += payment.amount
 
-    def check_transfers(self, reader: NodeReader, payers: Payers, numbers: range) -> "PaymentTally":
+    def check_transfers(self, reader: NodeReader, payers: Payers, numbers: range) -> PaymentTally:
         """Look up the payers' transfers with these numbers, compare them, and add them to the totals. Return `self`.
 
         An absent transfer counts as missing only if it was acknowledged.
@@ -270,7 +260,7 @@ def verify_ledger(
     return LedgerVerdict(findings, missing)
 
 
-def ask_or_raise(
+def ask_or_raise[RequestType: Request, Reply](
     address: str, operation: Operation[RequestType, Reply], request: RequestType, *, certificate: Path | None = None
 ) -> Reply:
     """Send one request with a long timeout and return the result. Raises NotCommitted if no result arrives."""

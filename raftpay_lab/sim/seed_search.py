@@ -73,7 +73,7 @@ class SeedTally(msgspec.Struct):
             )
         )
 
-    def merge(self, other: "SeedTally") -> None:
+    def merge(self, other: SeedTally) -> None:
         for name in ("seeds", "failed", "simulated_s", "cpu_s", "fully_answered"):
             setattr(self, name, getattr(self, name) + getattr(other, name))
         self.counts.add(other.counts)

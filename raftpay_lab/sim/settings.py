@@ -64,7 +64,7 @@ def peer_address(name: str) -> str:
 
 
 def cluster_config(
-    names: Iterable[str], settings: "SimSettings", backup: BackupConfig | None, standby: StandbyConfig | None
+    names: Iterable[str], settings: SimSettings, backup: BackupConfig | None, standby: StandbyConfig | None
 ) -> ClusterConfig:
     """Build the part of the cluster configuration that `Node` reads. `SimSettings` holds all other options."""
     return ClusterConfig(

@@ -115,7 +115,7 @@ def test_changes_add_up_to_the_balance_of_each_account_and_to_nothing_over_all(s
     moved = sealed.ask("SELECT sum(moved) FROM transfers")
     debited = sealed.ask("SELECT -sum(change) FROM postings WHERE direction = 'debit'")
 
-    balances = dict(zip(state.account_ids, map(sub, credits_posted, debits_posted), strict=True))
+    balances = dict(zip(state.account_ids, map(sub, credits_posted, debits_posted, strict=True), strict=True))
     assert dict(found) == {account: balance for account, balance in balances.items() if account in dict(found)}
     assert sum(balances.values()) == sum(change for _, change in found) == 0
     assert moved == debited == [(sum(debits_posted),)]

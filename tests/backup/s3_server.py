@@ -93,7 +93,7 @@ def wait_until_it_works(request: Callable[[], object]) -> None:
         try:
             request()
             return
-        except (StorageError, ConnectionError):
+        except StorageError, ConnectionError:
             # The server takes no data in its first 15 seconds.
             if time.monotonic() > deadline_s:
                 raise

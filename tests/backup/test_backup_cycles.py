@@ -52,7 +52,7 @@ def use(store):
     for call in (lambda: store.put_new("a/b", b"x"), lambda: store.get("a/missing"), lambda: store.list("a")):
         try:
             call()
-        except (ConfigError, StorageError):
+        except ConfigError, StorageError:
             failures += 1
     return failures
 

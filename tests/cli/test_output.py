@@ -151,7 +151,7 @@ CHANGES = [
 ]
 
 
-def raftpay(*words: str, stdout: int, redirected: str = "", **environment: str) -> "subprocess.CompletedProcess[str]":
+def raftpay(*words: str, stdout: int, redirected: str = "", **environment: str) -> subprocess.CompletedProcess[str]:
     """Run a command as a process. redirected: as a shell writes it, like ">&-"."""
     return subprocess.run(
         ["bash", "-c", f'exec "$@" {redirected}', "bash", sys.executable, "-m", "raftpay_cli", *words],

@@ -36,7 +36,7 @@ class Arrival:
     params: list
     message_id: int
     transport: asyncio.Transport
-    peer: "Peer"
+    peer: Peer
 
     def send(self, data: bytes) -> None:
         self.transport.write(data)

@@ -41,7 +41,7 @@ class Backup:
     said: list[str] = field(default_factory=list)
 
     @classmethod
-    def make(cls, folder: Path, batches: Sequence[Sequence[Transfer]], *, has_summaries: bool = True) -> "Backup":
+    def make(cls, folder: Path, batches: Sequence[Sequence[Transfer]], *, has_summaries: bool = True) -> Backup:
         made = cls(folder)
         made.target.mkdir(parents=True)
         make_key_files(CLUSTER, folder / "key", folder / "identity")

@@ -54,7 +54,7 @@ class Payer(threading.Thread):
     def send(self, id_, order, sides):
         try:
             reply = self.dice.choice(self.gateways).pay(id_, *sides, 1, reference=order)
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return 0, "unknown", "same_id"
         return (reply.status, "yes", "") if reply.status < 300 else (reply.status, reply["happened"], reply["retry"])
 

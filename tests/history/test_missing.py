@@ -248,7 +248,7 @@ def test_fetching_goes_on_after_an_interruption_at_any_write(error):
         disk.interrupt(writes, error)
         try:
             fetch_all(disk, source)
-        except (PowerLossError, StorageError):
+        except PowerLossError, StorageError:
             if isinstance(error, PowerLossError):
                 disk.crash()
         else:

@@ -397,7 +397,7 @@ def test_no_file_makes_it_read_out_of_bounds(node, story, tmp_path, monkeypatch)
                         archive.opened[number] = garbled(dice, file, tmp_path, archive.read_cache)
                 ask()
                 outcomes["answered"] += 1
-            except (StorageError, MemoryError, DecodeError, ValueError, LookupError, ArithmeticError, AssertionError):
+            except StorageError, MemoryError, DecodeError, ValueError, LookupError, ArithmeticError, AssertionError:
                 outcomes["refused"] += 1
         archive._forget(number)
         (tmp_path / one.name).write_bytes(runs[one])

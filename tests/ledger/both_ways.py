@@ -15,7 +15,6 @@ from collections import Counter
 from collections.abc import Iterator
 from hashlib import sha256
 from random import Random
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -98,8 +97,6 @@ ODD_ACCOUNTS = {
 # The role and the prefix of each limited caller. A quarter or more of the accounts begin with "p1".
 TOKENS = {"all": ("payer", "p"), "one": ("payer", "p1"), "twin": ("payer", "p1"), "meek": ("payer -capture", "p1")}
 SENDERS = ("ann", "ann", "ann", "bob", *TOKENS)
-
-Sent = TypeVar("Sent")
 
 
 class Run:
@@ -270,7 +267,7 @@ class Run:
         self.chains.append([*(replace(event, flags=event.flags | LINKED) for event in events[:-1]), events[-1]])
         return self.chains[-1]
 
-    def earlier(self, sent: list[Sent]) -> Sent:
+    def earlier[Sent](self, sent: list[Sent]) -> Sent:
         """One of the last, or one that may have left memory."""
         reach = len(sent) if self.dice.random() < 0.1 else min(len(sent), 2 + self.batch // 8)
         return sent[-1 - int(self.dice.random() * reach)]
@@ -341,7 +338,7 @@ class Run:
             payload[self.dice.randrange(1, len(payload))] = self.dice.randrange(256)
         try:
             read = read_command(bytes(payload))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return "damaged"
         if not self.ledger.time < read.time < command.time + 10**12:
             return "mistimed"

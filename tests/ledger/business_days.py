@@ -95,7 +95,7 @@ class Pair:
             if any(figures) and name.startswith(query.prefix) and query.account_id in ("", name) and " " not in name:
                 group = "".join(f"{part}:" for part in name.split(":")[: query.depth])[: len(name)]
                 line = lines[max(group, query.prefix, query.account_id, key=len), account.currency]
-                line[:] = map(add, line, figures)
+                line[:] = map(add, line, figures, strict=True)
         return [GroupTotals(*key, *line) for key, line in sorted(lines.items())]
 
 

@@ -76,7 +76,7 @@ class ModelState:
     is_partial_refund: dict[str, bool] = field(default_factory=dict)  # known only after a reversed refund
     period: dict[str, int] = field(default_factory=dict)  # "closed" and "offset"
 
-    def copy(self) -> "ModelState":
+    def copy(self) -> ModelState:
         return ModelState(*[type(part)(part) for part in vars(self).values()])
 
     # What follows from the transfers.

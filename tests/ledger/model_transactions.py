@@ -26,7 +26,7 @@ def refusal(name: str, **place: int) -> Receipt:
     return Receipt(reason=CreateTransferResult[name.upper()], **place)
 
 
-def transact(model: "LedgerModel", t: Transaction, time: int) -> tuple[str, Receipt]:
+def transact(model: LedgerModel, t: Transaction, time: int) -> tuple[str, Receipt]:
     """The result and the receipt."""
     state = model.state
     if not is_id(t.id):
@@ -76,7 +76,7 @@ def _as_entered(t: Transaction, legs: list[Transfer], i: int) -> Transfer:
     return structs.replace(legs[i], id=legs[i].id or f"{t.id}/{i}", flags=flags, metadata=metadata)
 
 
-def _attempt(model: "LedgerModel", t: Transaction, time: int) -> Receipt:
+def _attempt(model: LedgerModel, t: Transaction, time: int) -> Receipt:
     state, legs = model.state, list(t.legs)
     if t.reverses:
         undone = state.transactions[t.reverses].receipt.legs if t.reverses in state.transactions else ()
@@ -121,7 +121,7 @@ def _attempt(model: "LedgerModel", t: Transaction, time: int) -> Receipt:
     return Receipt(time, tuple(moved), tuple(AccountBalances(id_, **state.balances(id_)) for id_ in accounts))
 
 
-def _compared(model: "LedgerModel", t: Transaction, made: Made) -> str:
+def _compared(model: LedgerModel, t: Transaction, made: Made) -> str:
     if t.reverses != made.sent.reverses or len(t.legs) != len(made.sent.legs):
         return "exists_with_different_legs"
     undone = model.state.transactions[t.reverses].receipt.legs if t.reverses else ()

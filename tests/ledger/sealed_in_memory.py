@@ -5,7 +5,6 @@ import json
 from array import array
 from collections.abc import Iterator, Sequence
 from operator import eq
-from typing import TypeVar
 
 from msgspec.structs import astuple, replace
 
@@ -23,8 +22,6 @@ from raftpay.ledger.sealed_history import (
     TargetTotals,
 )
 from raftpay.ledger.slices import Slices
-
-Row = TypeVar("Row")
 
 
 def movements(segment: SegmentRows) -> Iterator[LedgerRow]:
@@ -122,7 +119,7 @@ class SealedInMemory:
     def rows(self, query: RowQuery, currencies: Sequence[str]) -> Slices[list[LedgerRow]]:
         yield
         assert query.direction == ""
-        assert all(map(eq, currencies, self.account_currencies))
+        assert all(map(eq, currencies, self.account_currencies, strict=False))
         assert self.first <= query.first
         span = self.movements[query.first - self.first : query.last - self.first]
         found = [ledger_row for ledger_row in ordered(span, query) if self._is_wanted(ledger_row, query)]
@@ -191,7 +188,7 @@ def without_target(row: AccountRow) -> AccountRow:
     return AccountRow(replace(row.ledger_row, target_id=""), row.balances)
 
 
-def ordered(rows: list[Row], query: RowQuery) -> list[Row]:
+def ordered[Row](rows: list[Row], query: RowQuery) -> list[Row]:
     return rows[::-1] if query.newest_first else rows
 
 

@@ -201,7 +201,7 @@ class ScriptedNode:
                         writer.write(encode_error(message.message_id, "invalid", "a search would wait for history"))
                         continue
                     tasks.add(asyncio.create_task(self._meet(message, self._fate(message), writer)))
-        except (ConnectionError, asyncio.CancelledError):
+        except ConnectionError, asyncio.CancelledError:
             # The client has gone, or the node goes.
             pass
         finally:

@@ -15,7 +15,7 @@ from raftpay.payment_files import worker, worker_pool
 class ThreadWorker:
     """What the crew needs of a process. A kill cuts its link to the parent."""
 
-    living: ClassVar[list["ThreadWorker"]] = []
+    living: ClassVar[list[ThreadWorker]] = []
 
     def __init__(self, link: socket.socket) -> None:
         self.pid = 0

@@ -33,7 +33,7 @@ def config(tmp_path: Path) -> ClusterConfig:
 
 
 @contextmanager
-def started(config: ClusterConfig, name: str, *, log: int, files_max: int = 0) -> Iterator["subprocess.Popen[bytes]"]:
+def started(config: ClusterConfig, name: str, *, log: int, files_max: int = 0) -> Iterator[subprocess.Popen[bytes]]:
     command = [sys.executable, "-m", "raftpay_cli", "node", "run", "--config", str(config.path), "--name", name]
     limited = ["sh", "-c", f'ulimit -n {files_max} && exec "$@"', "-"] if files_max else []
     with subprocess.Popen([*limited, *command], stderr=log) as process:
@@ -48,7 +48,7 @@ def wait_alive(config: ClusterConfig, name: str = "n1") -> None:
     assert wait_for(node.liveness_problem, deadline_s=60, certificate=config.certificate) == ""
 
 
-def read_until(process: "subprocess.Popen[bytes]", text: str) -> str:
+def read_until(process: subprocess.Popen[bytes], text: str) -> str:
     assert process.stderr is not None
     while text not in (line := process.stderr.readline().decode()):
         assert line, f"the node ended before it said {text!r}"

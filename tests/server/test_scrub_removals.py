@@ -26,7 +26,7 @@ CLUSTER = "test"
 class Desk:
     """A journal of small segments, and a scrub whose readings wait for `meanwhile` at their step number `at`."""
 
-    def __init__(self, at: int, meanwhile: Callable[["Desk"], None]) -> None:
+    def __init__(self, at: int, meanwhile: Callable[[Desk], None]) -> None:
         self.disk = SimDisk()
         options = JournalOptions(segment_bytes=4096, first_segment_bytes=4096, reserve_bytes=0, cluster_id=CLUSTER)
         self.journal = Journal.open(self.disk, options)

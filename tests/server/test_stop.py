@@ -180,7 +180,7 @@ RUN_OR_SAY = (
 
 
 @contextmanager
-def node_process(path: Path, name: str) -> Iterator["subprocess.Popen[str]"]:
+def node_process(path: Path, name: str) -> Iterator[subprocess.Popen[str]]:
     """A node as a process, listening. It is killed at the end if it still lives."""
     with subprocess.Popen([sys.executable, "-c", RUN, str(path), name], stderr=subprocess.PIPE, text=True) as process:
         try:

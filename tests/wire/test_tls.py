@@ -262,7 +262,7 @@ def test_a_crowd_is_accepted_several_in_a_turn_of_uvloop() -> None:
 class Line(asyncio.Transport):
     """A connection from a host. answered: the hosts that were sent anything, in that order."""
 
-    def __init__(self, host: str, answered: "asyncio.Queue[str]") -> None:
+    def __init__(self, host: str, answered: asyncio.Queue[str]) -> None:
         super().__init__({"peername": (host, 1)})
         self._host, self._answered = host, answered
 

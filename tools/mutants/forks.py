@@ -37,7 +37,7 @@ class Limit(NamedTuple):
     sleep_s: float
 
     @classmethod
-    def after(cls, usual: Run) -> "Limit":
+    def after(cls, usual: Run) -> Limit:
         return cls(cpu_s=1 + 3 * usual.cpu_s, sleep_s=3 + 3 * usual.wall_s)
 
 

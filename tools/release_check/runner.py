@@ -75,7 +75,7 @@ class Results:
             return Result(NOT_RUN)
         try:
             return msgspec.json.decode(self._path(name).read_bytes(), type=Result)
-        except (FileNotFoundError, msgspec.DecodeError):
+        except FileNotFoundError, msgspec.DecodeError:
             return Result(NOT_RUN)
 
     def has_passed(self, name: str) -> bool:

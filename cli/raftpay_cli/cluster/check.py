@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 DIGEST_SHOWN: Final = 16
 
 
-def _history_json(deep_result: "DeepCheck") -> dict[str, Any]:
+def _history_json(deep_result: DeepCheck) -> dict[str, Any]:
     return {
         "is_good": deep_result.is_good,
         "differences": deep_result.differences,
@@ -56,7 +56,7 @@ def _history_json(deep_result: "DeepCheck") -> dict[str, Any]:
     }
 
 
-def _replay_json(replay: "ReplayResult | None", common_index: int) -> dict[str, int | bool] | None:
+def _replay_json(replay: ReplayResult | None, common_index: int) -> dict[str, int | bool] | None:
     if replay is None:
         return None
     return {
@@ -68,7 +68,7 @@ def _replay_json(replay: "ReplayResult | None", common_index: int) -> dict[str, 
     }
 
 
-def _history_tables(deep_result: "DeepCheck") -> Iterator[Table | Text | str]:
+def _history_tables(deep_result: DeepCheck) -> Iterator[Table | Text | str]:
     yield ""
     if not deep_result.archives:
         yield Text("No history was checked: no node has its data on this machine. Run this on a node's host.", "yellow")
@@ -81,7 +81,7 @@ def _history_tables(deep_result: "DeepCheck") -> Iterator[Table | Text | str]:
     yield from _history_verdict(deep_result)
 
 
-def _archive_table(deep_result: "DeepCheck") -> Table:
+def _archive_table(deep_result: DeepCheck) -> Table:
     shown = table("node", "segments", "rows", "digest", "", right=["segments", "rows"])
     for archive in deep_result.archives:
         digest = archive.findings[-1].manifest.digest.hex()[:DIGEST_SHOWN] if archive.findings else "-"
@@ -93,7 +93,7 @@ def _archive_table(deep_result: "DeepCheck") -> Table:
     return shown
 
 
-def _history_problems(deep_result: "DeepCheck") -> Iterator[Text]:
+def _history_problems(deep_result: DeepCheck) -> Iterator[Text]:
     """List what is wrong, and then what could not be checked."""
     for difference in deep_result.differences:
         yield Text(difference, style="bold red")
@@ -113,7 +113,7 @@ def _history_problems(deep_result: "DeepCheck") -> Iterator[Text]:
         )
 
 
-def _history_verdict(deep_result: "DeepCheck") -> Iterator[Text]:
+def _history_verdict(deep_result: DeepCheck) -> Iterator[Text]:
     is_damaged = any(archive.problems and not archive.is_partial for archive in deep_result.archives)
     if deep_result.forks:
         yield Text('Keep all these directories as they are, and see "The log has forked" in the runbook.', "bold red")
@@ -129,7 +129,7 @@ def _history_verdict(deep_result: "DeepCheck") -> Iterator[Text]:
         )
 
 
-def _replay_tables(deep_result: "DeepCheck") -> Iterator[Table | Text | str]:
+def _replay_tables(deep_result: DeepCheck) -> Iterator[Table | Text | str]:
     """Show, for each directory, the log entries that were replayed and where the rebuilt ledger was compared."""
     replays = [(archive.node, archive.replay) for archive in deep_result.archives if archive.replay is not None]
     if not replays:
@@ -203,7 +203,7 @@ def check(settings: CliSettings, deep: bool, data: tuple[Path, ...]) -> int:
     return code
 
 
-def _result_json(cluster_check: ClusterCheck | None, deep_result: "DeepCheck | None", code: ExitCode) -> dict[str, Any]:
+def _result_json(cluster_check: ClusterCheck | None, deep_result: DeepCheck | None, code: ExitCode) -> dict[str, Any]:
     """Return both results as one JSON object. Its `is_complete` is false if any node or directory was left out."""
     value = {}
     is_complete = code is not ExitCode.NOT_COMMITTED
@@ -218,7 +218,7 @@ def _result_json(cluster_check: ClusterCheck | None, deep_result: "DeepCheck | N
     return value | {"is_good": code is ExitCode.OK, "is_complete": is_complete}
 
 
-def _exit_code(cluster_check: ClusterCheck | None, deep_result: "DeepCheck | None") -> ExitCode:
+def _exit_code(cluster_check: ClusterCheck | None, deep_result: DeepCheck | None) -> ExitCode:
     """Return REFUSED if a check found a problem, NOT_COMMITTED if too little could be checked, and otherwise OK."""
     # All commands share these names. NOT_COMMITTED is the exit code 4, which says that it is safe to run this again.
     if cluster_check is not None and not cluster_check.is_good:
@@ -241,7 +241,7 @@ def _fetch_units(settings: CliSettings, cluster_check: ClusterCheck) -> dict[str
         return client.units()
 
 
-def _check_history(directories: dict[str, Path], cluster_check: ClusterCheck | None) -> "DeepCheck":
+def _check_history(directories: dict[str, Path], cluster_check: ClusterCheck | None) -> DeepCheck:
     """Run the deep check on the data directories, and compare them with the running nodes if those were asked."""
     # Import late, because only --deep needs the server's packages, which take half a second to load.
     from raftpay.admin import deep_check  # noqa: PLC0415
@@ -256,7 +256,7 @@ def _check_history(directories: dict[str, Path], cluster_check: ClusterCheck | N
     return deep_check.check_deeply(directories, told=say, running=running)
 
 
-def _all_tables(cluster_check: ClusterCheck | None, deep_result: "DeepCheck | None") -> Iterator[Table | Text | str]:
+def _all_tables(cluster_check: ClusterCheck | None, deep_result: DeepCheck | None) -> Iterator[Table | Text | str]:
     if cluster_check is not None:
         yield from _cluster_tables(cluster_check)
     if deep_result is not None:

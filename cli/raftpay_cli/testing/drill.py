@@ -132,7 +132,7 @@ def report_options(function: Callable[..., int]) -> Callable[..., int]:
 def _login() -> str:
     try:
         return os.environ.get("SUDO_USER") or getpass.getuser()
-    except (KeyError, OSError):  # The user in a container may have no login name.
+    except KeyError, OSError:  # The user in a container may have no login name.
         return f"uid {os.getuid()}"
 
 

@@ -150,7 +150,7 @@ def load(settings: CliSettings, seconds: float | None, rate: int, out: Path | No
     return code
 
 
-def _verdict_parts(report: "DrillReport", page: Path) -> Iterator[Table | Text]:
+def _verdict_parts(report: DrillReport, page: Path) -> Iterator[Table | Text]:
     from raftpay_lab.drills.report_page import lost_count, outage, unchecked_nodes  # noqa: PLC0415 - slow to load
 
     yield key_value_table(

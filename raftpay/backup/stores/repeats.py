@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable
 from http import HTTPStatus
 from statistics import median
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from raftpay.backup.stores.bucket import S3ReplyError
 from raftpay.errors import detached
@@ -37,8 +37,6 @@ _SAMPLES_MAX: Final = 15
 # The caller waits in steps of this length, because an endless wait can miss a Ctrl-C.
 _WAIT_S: Final = 0.05
 
-_Answer = TypeVar("_Answer")
-
 
 class AnswerTimes:
     """Learns how long the store takes to answer requests of one kind. It is thread-safe."""
@@ -55,14 +53,14 @@ class AnswerTimes:
         return max(_LATE_S_MIN, _LATE_FACTOR * median(times_s)) if len(times_s) >= _SAMPLES_MIN else None
 
 
-class RepeatedRequest(Generic[_Answer]):
+class RepeatedRequest[Answer]:
     """One request, which must be safe to repeat. Without `times` it is never late, and only a failure repeats it."""
 
     def __init__(self, times: AnswerTimes | None) -> None:
         self._times = times
         self._began_s = time.monotonic()
         # An answer is wrapped in a tuple, so that it can be told from an error whatever its type is.
-        self._outcomes: queue.SimpleQueue[tuple[_Answer] | BaseException] = queue.SimpleQueue()
+        self._outcomes: queue.SimpleQueue[tuple[Answer] | BaseException] = queue.SimpleQueue()
         self._attempt_count = 0
         self._failures: list[S3ReplyError] = []
         # When the next attempt is due, or None if none is planned.
@@ -75,7 +73,7 @@ class RepeatedRequest(Generic[_Answer]):
         if self._replied_s is None:
             self._replied_s = time.monotonic()
 
-    def send(self, attempt: Callable[[], _Answer]) -> _Answer:
+    def send(self, attempt: Callable[[], Answer]) -> Answer:
         """Return the first answer, or raise S3ReplyError. Attempts that are still under way are abandoned."""
         self._start(attempt)
         if self._times is not None and (late_s := self._times.late_s()) is not None:
@@ -87,7 +85,7 @@ class RepeatedRequest(Generic[_Answer]):
                 answered_s = self._replied_s or time.monotonic()
                 self._times.note(answered_s - self._began_s)
 
-    def _wait(self, attempt: Callable[[], _Answer]) -> _Answer:
+    def _wait(self, attempt: Callable[[], Answer]) -> Answer:
         """Wait for an answer, and start each repeat when it is due. Fail once no attempt is under way or planned."""
         while len(self._failures) < self._attempt_count or self._due_s is not None:
             try:
@@ -122,7 +120,7 @@ class RepeatedRequest(Generic[_Answer]):
         pauses_s = _THROTTLED_PAUSES_S if failure.status == HTTPStatus.TOO_MANY_REQUESTS else _PAUSES_S
         return now_s + pauses_s[self._attempt_count - 1] * random.uniform(1.0, 1.5)
 
-    def _start(self, attempt: Callable[[], _Answer]) -> None:
+    def _start(self, attempt: Callable[[], Answer]) -> None:
         """Run an attempt on a thread of its own. Even the first needs one, because the library ignores Ctrl-C."""
 
         def run() -> None:

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import urlsplit
 
 import obstore
@@ -67,8 +67,6 @@ _ADVICE: Final = {
     "TimedOut": _TIMED_OUT,
     "error sending request": "Check AWS_ENDPOINT_URL, AWS_REGION and the network",
 }
-
-_Answer = TypeVar("_Answer")
 
 
 class _ClientKind(NamedTuple):
@@ -157,16 +155,16 @@ class S3Requests:
     def delete(self, name: str) -> None:
         self._send(lambda client: obstore.delete(client, name))
 
-    def _send(
-        self, request: Callable[[S3Store], _Answer], times: AnswerTimes | None = None, kind: _ClientKind = _DEFAULT_KIND
-    ) -> _Answer:
+    def _send[Answer](
+        self, request: Callable[[S3Store], Answer], times: AnswerTimes | None = None, kind: _ClientKind = _DEFAULT_KIND
+    ) -> Answer:
         """Return the request's answer, after repeats if necessary. Raises S3ReplyError.
 
         `times` tells when an answer is late. Without it, only a failure repeats the request.
         """
-        return RepeatedRequest[_Answer](times).send(partial(self._attempt, request, kind))
+        return RepeatedRequest[Answer](times).send(partial(self._attempt, request, kind))
 
-    def _attempt(self, request: Callable[[S3Store], _Answer], kind: _ClientKind) -> _Answer:
+    def _attempt[Answer](self, request: Callable[[S3Store], Answer], kind: _ClientKind) -> Answer:
         """Send the request once. If no reply comes while DNS is in trouble, the error says so."""
         trouble = self._names.look_for_trouble()
         # Our proxy helps only if it has addresses to dial, from a late or an earlier answer of DNS.
@@ -276,7 +274,7 @@ def _listing_offset(after: str) -> str:
     return f"{path[:-1]}{lower_character}~"
 
 
-def _body(response: "obstore.GetResult") -> bytes:
+def _body(response: obstore.GetResult) -> bytes:
     # S3 gives every object an ETag. A reply without one comes from something else, such as a proxy's error page.
     if response.meta["e_tag"] is None:
         raise S3ReplyError(HTTPStatus.OK, message="200 OK without an ETag")

@@ -4,7 +4,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raftpay.errors import detached
 
@@ -12,9 +12,6 @@ THREADS: Final = 16
 # Threads are joined with this short timeout, because an endless wait can miss a Ctrl-C.
 _WAIT_S: Final = 0.1
 
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
-_Other = TypeVar("_Other")
 
 # A replacement for `parallel_map`, with the same arguments. It uses Any because it serves all types of items and
 # results.
@@ -23,7 +20,7 @@ Mapper = Callable[[Callable[[Any], Any], Sequence[Any]], list[Any]]
 _mapper: ContextVar[Mapper | None] = ContextVar("mapper", default=None)
 
 
-def _one_by_one(work: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
+def _one_by_one[Item, Result](work: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
     return [work(item) for item in items]
 
 
@@ -37,7 +34,7 @@ def sequential_mode(mapper: Mapper = _one_by_one) -> Iterator[None]:
         _mapper.reset(token)
 
 
-def parallel_map(work: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
+def parallel_map[Item, Result](work: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
     """Return `work(item)` for each item, computed on several threads to hide the latency of a remote store.
 
     Raises the first error from `work`, and starts no more items after that error. Unlike an executor's threads, these
@@ -45,7 +42,7 @@ def parallel_map(work: Callable[[_Item], _Result], items: Sequence[_Item]) -> li
     """
     if (mapper := _mapper.get()) is not None:
         return mapper(work, items)
-    results: dict[int, _Result] = {}
+    results: dict[int, Result] = {}
     errors: list[BaseException] = []
     # All threads share this iterator, so each item is taken by exactly one of them.
     unclaimed_indexes = iter(range(len(items)))
@@ -70,7 +67,7 @@ def parallel_map(work: Callable[[_Item], _Result], items: Sequence[_Item]) -> li
     return [results[index] for index in range(len(items))]
 
 
-def both(first: Callable[[], _Result], second: Callable[[], _Other]) -> tuple[_Result, _Other]:
+def both[Result, Other](first: Callable[[], Result], second: Callable[[], Other]) -> tuple[Result, Other]:
     """Return the results of two calls, which run at the same time."""
     calls: list[Callable[[], Any]] = [first, second]  # Any: the two results have different types.
     first_result, second_result = parallel_map(lambda call: call(), calls)

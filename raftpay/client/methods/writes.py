@@ -12,13 +12,10 @@ from functools import partial
 from typing import Any, Final, Unpack, cast
 
 from raftpay import protocol as rows
-from raftpay.client.arguments import (
-    Event,
-    invalid,
-)
+from raftpay.client.arguments import Creatable, invalid
 from raftpay.client.core import ClientCore
 from raftpay.client.creation import EventCreation, check_known
-from raftpay.client.outcomes import OPERATOR_RESULTS, EndedHold, Outcome, Outcomes, ResultKind
+from raftpay.client.outcomes import OPERATOR_RESULTS, EndedHold, Outcome, Outcomes
 from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes, closing_legs, end_holds
 from raftpay.errors import ClientError, OutcomeUnknown, Rejected
 from raftpay.ledger import (
@@ -31,7 +28,7 @@ from raftpay.ledger import (
     Transfer,
 )
 from raftpay.ledger.flags import FORCED, POST, VOID
-from raftpay.ledger.results import SettingResult
+from raftpay.ledger.results import Result, SettingResult
 from raftpay.ledger.types import Id, TransferDetails
 from raftpay.protocol import Operations
 
@@ -276,7 +273,7 @@ class WriteMethods(ClientCore):
             what = "the ledger has answered, but the answer is not known to be in the backup"
             raise _unknown_after(what, _cause_of(error)) from _cause_of(error)
 
-    def _create(
+    def _create[Event: Creatable, ResultKind: Result](
         self,
         creation: EventCreation[Event, ResultKind],
         events: Sequence[Event],
@@ -289,7 +286,7 @@ class WriteMethods(ClientCore):
             return self._create_backed_up(creation, events, deadline_s, sent_before=sent_before)
         return creation.create(events, deadline_s, sent_before=sent_before)
 
-    async def _create_backed_up(
+    async def _create_backed_up[Event: Creatable, ResultKind: Result](
         self,
         creation: EventCreation[Event, ResultKind],
         events: Sequence[Event],

@@ -7,7 +7,6 @@ from msgspec import Meta, Struct
 
 from raftpay.app.requests import account_of, transfer_of
 from raftpay.client import Outcomes
-from raftpay.client.outcomes import ResultKind
 from raftpay.gateway.api.accounts import NewAccount
 from raftpay.gateway.api.transfers import AnyTransferBody
 from raftpay.gateway.fields import Id
@@ -15,6 +14,7 @@ from raftpay.gateway.handlers import ApiInput
 from raftpay.gateway.problems import Problem, refusal
 from raftpay.gateway.routes import ApiCall, route
 from raftpay.ledger import BATCH_EVENTS_MAX, Account, Transfer
+from raftpay.ledger.results import Result
 
 
 class BatchAccount(NewAccount, frozen=True, kw_only=True):
@@ -42,7 +42,9 @@ class BatchResults(Struct):
     transfers: list[ItemResult]
 
 
-def _results(call: ApiCall, items: Sequence[Account | Transfer], outcomes: Outcomes[ResultKind]) -> list[ItemResult]:
+def _results[ResultKind: Result](
+    call: ApiCall, items: Sequence[Account | Transfer], outcomes: Outcomes[ResultKind]
+) -> list[ItemResult]:
     """Return a result for each item, with a problem for those that were refused."""
     # `outcomes.numbers` has one result number for each item. Look up each distinct number's name only once.
     names = {number: outcomes[outcomes.numbers.index(number)].result.wire_name for number in set(outcomes.numbers)}

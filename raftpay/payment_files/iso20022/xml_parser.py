@@ -193,7 +193,7 @@ class _Element:
     # The element's position among its siblings in the schema.
     rank: int = 0
     may_repeat: bool = False
-    children: dict[str, "_Element"] = field(default_factory=dict)
+    children: dict[str, _Element] = field(default_factory=dict)
     # The rank of the child that was seen most recently, or -1 before the first, to check the order of elements.
     last: int = -1
     # The element's text is stored in `fields[path]`. The path is "" if the element has children instead of text.
@@ -289,7 +289,7 @@ class MessageParser:
         except expat.ExpatError as error:
             hint = "check the encoding that it declares, and write & as &amp;" if piece else "it may be truncated"
             self._refuse(f"it is not well-formed XML ({expat.ErrorString(error.code)}): {hint}")
-        except (ValueError, LookupError):
+        except ValueError, LookupError:
             self._refuse("its encoding is not supported: save it as UTF-8")
         # Remove the entry None, which expat adds as the prefix of the default namespace.
         self._names.pop(None, None)  # type: ignore[call-overload]

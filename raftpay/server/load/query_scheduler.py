@@ -73,7 +73,7 @@ class QueryScheduler:
     """
 
     def __init__(
-        self, name: str, run_job: RunJob, priority: PaymentPriority, *, counted_with: "QueryScheduler | None" = None
+        self, name: str, run_job: RunJob, priority: PaymentPriority, *, counted_with: QueryScheduler | None = None
     ) -> None:
         self._name = name
         self._run_job = run_job

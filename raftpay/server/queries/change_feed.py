@@ -185,7 +185,7 @@ class ChangeWaiters:
 
     def __init__(
         self,
-        replica: "ReplicatedLedger",
+        replica: ReplicatedLedger,
         limits: LimitsConfig,
         cursor_epoch: Callable[[], Epoch],
         answer: Callable[[Call, ChangesRequest], None],

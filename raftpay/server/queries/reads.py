@@ -39,7 +39,7 @@ class LinearizableReads:
 
     def __init__(
         self,
-        raft: "RaftNode",
+        raft: RaftNode,
         refusals: RefusalSender,
         limits: LimitsConfig,
         run_job: RunJob,
@@ -178,7 +178,7 @@ class LinearizableReads:
         else:
             self._timer = self._loop.call_at(self._deadline_s, self._on_timer, self.round_count)
 
-    def _on_barrier_done(self, barrier: "asyncio.Future[object]") -> None:
+    def _on_barrier_done(self, barrier: asyncio.Future[object]) -> None:
         """Run or refuse the reads of the finished read barrier, then start the next barrier if reads are waiting."""
         error = TimeoutError() if barrier.cancelled() else barrier.exception()
         if barrier is not self._round:

@@ -69,7 +69,7 @@ class CallerConnection(Protocol):
     lineage: int | None
     """This is the lineage of the ledger that the client knows, or None if the client has not said."""
 
-    last_write: "Call | None"
+    last_write: Call | None
     """This is the client's most recent write that was queued for the log. Its next write must stay behind it."""
 
     is_lost: bool

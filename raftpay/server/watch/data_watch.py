@@ -180,7 +180,7 @@ class DataWatch:
         """Return whether the file exists with the expected size. Its content is not checked here."""
         try:
             return os.stat(self._path_of(name)).st_size == size_bytes
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         except OSError as error:
             raise storage_error(error, f"looking for {name} in {self._path}") from error

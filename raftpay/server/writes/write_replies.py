@@ -11,7 +11,7 @@ taken effect by then, so if anything goes wrong, the reply is sent without the r
 """
 
 from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec import Raw, Struct
@@ -135,7 +135,6 @@ def _as_array(receipts: Sequence[bytes]) -> Raw:
 ROWS_MAX: Final = 2048
 SIZE_BYTES_MAX: Final = MIB
 
-Record = TypeVar("Record", AccountRecord, TransferRecord, TransactionRecord)
 _decode_accounts: Final = msgspec.msgpack.Decoder(tuple[int, list[Account]]).decode
 _decode_transfers: Final = msgspec.msgpack.Decoder(tuple[int, list[Transfer]]).decode
 _decode_transactions: Final = msgspec.msgpack.Decoder(tuple[int, list[Transaction]]).decode
@@ -191,7 +190,7 @@ class RecordReturningCall(CallProxy):
         else:
             decode = _decode_transactions if isinstance(reply, TransactionsReply) else _decode_transfers
             _tag, events = decode(request.encoded)
-            items: list[object] = list(map(self._try_currencies, events, codes))
+            items: list[object] = list(map(self._try_currencies, events, codes, strict=True))
             needs_no_lookup = all(items)
             if needs_no_lookup:
                 self._call.answer(self._with_records(reply, items))
@@ -273,7 +272,7 @@ class RecordReturningCall(CallProxy):
             return None
         return self._count_record(record)
 
-    def _count_record(self, record: Record) -> Record:
+    def _count_record[Record: (AccountRecord, TransferRecord, TransactionRecord)](self, record: Record) -> Record:
         """Note the size and currencies of a record for the reply, and return the record. Raises TooLargeError."""
         self._records_bytes += len(_encode(record))
         if self._records_bytes > SIZE_BYTES_MAX:

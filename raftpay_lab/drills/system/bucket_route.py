@@ -51,7 +51,7 @@ class _End(asyncio.Protocol):
 
     transport: asyncio.Transport
 
-    def __init__(self, route: BucketRoute, other: "_End | None" = None) -> None:
+    def __init__(self, route: BucketRoute, other: _End | None = None) -> None:
         self._route = route
         self._other = other
         # The bytes that the client sent before the connection to the server was open.

@@ -81,9 +81,7 @@ class PaymentSystem:
         return self.sites.root / f"export-{self.exports}"
 
     @contextmanager
-    def rehearsal(
-        self, title: str, rng: random.Random, step: int, at: Sequence[DrillSite] = ()
-    ) -> "Iterator[Rehearsal]":
+    def rehearsal(self, title: str, rng: random.Random, step: int, at: Sequence[DrillSite] = ()) -> Iterator[Rehearsal]:
         """Yield the `Rehearsal` for one disaster, with a new shop that pays in the background.
 
         The shop uses the gateways of the sites in `at`, by default both. `title` is put in front of each finding.

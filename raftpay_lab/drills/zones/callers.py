@@ -15,7 +15,7 @@ from raftpay.client import AsyncClient
 from raftpay.errors import LocalClusterError, OutcomeUnknown
 from raftpay.ledger import Transfer
 from raftpay.local.ports import LOOPBACK
-from raftpay_lab.drills.load import Payers, T
+from raftpay_lab.drills.load import Payers
 from raftpay_lab.drills.system.shop import GatewayAnswer, classify_reply
 
 # After this long without a reply, the same request goes to the next gateway too. Its id makes that safe.
@@ -31,7 +31,7 @@ class TimedCaller(Payers):
     def __init__(self, addresses: Iterable[str]) -> None:
         super().__init__(addresses, per_s=_PER_S, tasks=TASKS, batch=1)
 
-    async def _run_to_completion(
+    async def _run_to_completion[T](
         self, call: Callable[[AsyncClient, T], Awaitable[int]], client: AsyncClient, work: T, began_s: float
     ) -> bool:
         """Time the call from now, instead of from `began_s`, the time at which it was due."""
@@ -88,7 +88,7 @@ class HttpCaller(TimedCaller):
         try:
             async with self._session.put(url, json=body) as reply:
                 text = await reply.text()
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return False
         answer = classify_reply(reply.status, text)
         # AGAIN means that there is no final answer yet, so the payment must be sent again.

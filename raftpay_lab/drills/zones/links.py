@@ -94,7 +94,7 @@ class _End(asyncio.Protocol):
 
     transport: asyncio.Transport
 
-    def __init__(self, proxy: _Proxy, other: "_End | None" = None, round_trip_s: float = 0.0) -> None:
+    def __init__(self, proxy: _Proxy, other: _End | None = None, round_trip_s: float = 0.0) -> None:
         self._proxy = proxy
         self._other = other
         self._round_trip_s = round_trip_s

@@ -236,7 +236,7 @@ class RequestHistory:
 
     # ---- the audit at the end of a run
 
-    def inherit(self, before: "RequestHistory", time: int) -> None:
+    def inherit(self, before: RequestHistory, time: int) -> None:
         """Add the previous cluster's writes to this history, except those acknowledged after the takeover at `time`."""
         self.attempts += [attempt for attempt in before.attempts if attempt.outcome != ANSWERED or attempt.time <= time]
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from itertools import permutations
-from typing import Final, TypeVar
+from typing import Final
 
 from raftpay_lab.sim.faults.slow_nodes import throttle
 from raftpay_lab.sim.settings import client_address
@@ -26,8 +26,6 @@ _HOUR_NS: Final = 3600 * 10**9
 # A link's round trip rises in this many steps of 0.1 s. A sudden jump would look like a brief loss of the link.
 _LAG_STEPS: Final = 50
 _WIDE_LINK: Final = LinkProfile(round_trip_s=0.0006, bytes_s=1e9, narrow_bytes_s=1e9, is_deep=False)
-
-_Place = TypeVar("_Place")
 
 
 class LastingConditions:
@@ -172,6 +170,6 @@ class LastingConditions:
             self._endings.append(partial(network.wires.update, {way: network.wires[way]}))
             network.wires[way] = replace(network.wires[way], bytes_s=bytes_s, is_deep=is_deep)
 
-    def _add_to(self, affected: set[_Place], place: _Place) -> None:
+    def _add_to[Place](self, affected: set[Place], place: Place) -> None:
         affected.add(place)
         self._endings.append(partial(affected.discard, place))

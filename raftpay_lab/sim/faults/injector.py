@@ -173,7 +173,7 @@ class FaultInjector:
 
     # ---- process faults; a killed node is restarted when its fault ends
 
-    def _restart_of(self, names: list[str]) -> "_Restart":
+    def _restart_of(self, names: list[str]) -> _Restart:
         """Return an ending that restarts these nodes. While it is registered, they stay down."""
         return _Restart(names, self._on_restart)
 

@@ -69,7 +69,7 @@ class LastingFaults:
     exit_beside_backlog: LeaderExit | None = None
 
     @classmethod
-    def draw(cls, seed: int, scenario: BackupScenario | None) -> "LastingFaults":
+    def draw(cls, seed: int, scenario: BackupScenario | None) -> LastingFaults:
         rng = random.Random(f"lasting {seed}")
         withholds_history = rng.random() < (0.6 if scenario is not None and scenario.is_lazy else 0.15)
         target = rng.choice(["well", "slow", "slow", "away"]) if scenario is not None else "well"

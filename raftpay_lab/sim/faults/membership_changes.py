@@ -147,7 +147,7 @@ class MembershipChanger:
         try:
             await process.raft.add_member(name, new)
             self.added += 1
-        except (RaftError, StorageError):
+        except RaftError, StorageError:
             return  # Refusals are normal here: another change is pending, leadership was lost, or the disk is full.
         finally:
             self._adding.remove((name, leader, process))
@@ -155,7 +155,7 @@ class MembershipChanger:
     async def _remove(self, process: SimProcess, name: str, retires_s: float) -> None:
         try:
             await process.raft.remove_member(name)
-        except (RaftError, StorageError):
+        except RaftError, StorageError:
             return
         self.removed += 1
         self._schedule.after(retires_s, self._retire, name)

@@ -61,7 +61,7 @@ class OperationSource(Protocol):
         """Return the simulated time at which a payer starts its next operation."""
         ...
 
-    def note_loss(self, program: "ClientProcess") -> None:
+    def note_loss(self, program: ClientProcess) -> None:
         """Restart `program` with a new client, because its client has reported that the ledger lost payments."""
         ...
 
@@ -116,7 +116,7 @@ class ClientProcess:
         self.loop.die()
         self._sockets.end(self.loop.host)
 
-    def moment(self, at_s: float) -> "asyncio.Future[None]":
+    def moment(self, at_s: float) -> asyncio.Future[None]:
         """Return a future that completes at the simulated time `at_s`."""
         moment = self._moments.get(at_s)
         if moment is None:

@@ -85,7 +85,7 @@ class _Holdings:
     entries: dict[tuple[int, int], _Place] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, member: SimNode, process: SimProcess) -> "_Holdings":
+    def of(cls, member: SimNode, process: SimProcess) -> _Holdings:
         holdings = cls(member, [info for info in (process.snapshots.newest, process.snapshots.previous) if info])
         journal = process.journal
         all_entries = member.world.invariants.entries

@@ -405,7 +405,7 @@ class SimStandby:
                 if not epoch.is_admitted:
                     await client.admit_writes(deadline_s=1.0)
                 self.epoch = epoch
-            except (NotCommitted, OutcomeUnknown):
+            except NotCommitted, OutcomeUnknown:
                 await asyncio.sleep(RETRY_S)
             except Rejected as error:
                 if RESTORE in str(error) or ANEW in str(error):

@@ -68,7 +68,7 @@ class FleetTrouble(Enum):
     RANDOM_FAULTS = "random faults"
 
     @classmethod
-    def draw(cls, seed: int) -> "FleetTrouble":
+    def draw(cls, seed: int) -> FleetTrouble:
         rng = random.Random(f"fleet trouble {seed}")
         return rng.choice((cls.RANDOM_FAULTS, rng.choice(list(cls))))
 

@@ -117,7 +117,7 @@ class SimCluster:
             assert process is not None
             try:
                 process.raft.bootstrap(founders)
-            except (MembershipError, DiskFullError):
+            except MembershipError, DiskFullError:
                 schedule.after(BOOTSTRAP_RETRY_S, self.bootstrap)
 
         if process is None or not process.is_open:

@@ -175,7 +175,7 @@ class SimFile:
 
     __slots__ = ("_disk", "_inode", "_opened_at_crashes", "name")
 
-    def __init__(self, disk: "SimDisk", inode: _Inode, name: str) -> None:
+    def __init__(self, disk: SimDisk, inode: _Inode, name: str) -> None:
         self._disk = disk
         self._inode = inode
         self._opened_at_crashes = disk.crashes
@@ -350,7 +350,7 @@ class SimDisk:
     def free_bytes(self) -> int:
         return max(0, self.capacity_bytes - sum(inode.size for inode in self._names.values()))
 
-    def prepare(self, name: str, size: int, *, is_filled: bool = True) -> "SimPreallocation":
+    def prepare(self, name: str, size: int, *, is_filled: bool = True) -> SimPreallocation:
         return SimPreallocation(self, name, size)
 
     def discard(self, files: Sequence[DiskFile]) -> Callable[[], None]:
@@ -483,7 +483,7 @@ class SimDisk:
     def misdirect(
         self,
         after: int,
-        landing: "Landing | None",
+        landing: Landing | None,
         is_wanted: Callable[[str, int], bool] = lambda name, offset: True,
     ) -> None:
         """Schedule one write, after `after` correct ones, to land silently in the wrong place.

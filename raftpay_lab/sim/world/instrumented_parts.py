@@ -55,7 +55,7 @@ FETCHED = "fetched"
 class _WatchedTables(TableFolder):
     """A folder of table files whose writes count as the start of a snapshot of `store`."""
 
-    def __init__(self, store: "WatchedStore") -> None:
+    def __init__(self, store: WatchedStore) -> None:
         super().__init__(store.disk)
         self._store = store
 
@@ -207,9 +207,9 @@ class JournalObserver(Protocol):
     entries: dict[tuple[int, int], tuple[bytes, int]]
     attempted: dict[str, tuple[int, int, tuple[bytes, int]]]
 
-    def appended(self, journal: "WatchedJournal", index: int, term: int, entry: tuple[bytes, int]) -> None: ...
+    def appended(self, journal: WatchedJournal, index: int, term: int, entry: tuple[bytes, int]) -> None: ...
 
-    def cutting(self, journal: "WatchedJournal", index: int) -> None: ...
+    def cutting(self, journal: WatchedJournal, index: int) -> None: ...
 
 
 class WatchedJournal(Journal):

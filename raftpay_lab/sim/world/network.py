@@ -158,7 +158,7 @@ def _is_large(message: Message) -> bool:
 class SimLinks:
     """Replaces `PeerTransport` in a simulated node."""
 
-    def __init__(self, network: "Network", host: _Host, on_send: Callable[[str, Message], None]) -> None:
+    def __init__(self, network: Network, host: _Host, on_send: Callable[[str, Message], None]) -> None:
         self._network = network
         self._host = host
         self._on_send = on_send

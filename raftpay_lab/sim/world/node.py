@@ -92,7 +92,7 @@ class SimWorld:
     site: BackupSite
     layout: SpareLayout = field(default_factory=SpareLayout)
     history_supply: HistorySupply = field(default_factory=HistorySupply)
-    nodes: list["SimNode"] = field(default_factory=list)
+    nodes: list[SimNode] = field(default_factory=list)
 
 
 class SimNode:

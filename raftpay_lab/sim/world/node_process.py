@@ -56,7 +56,7 @@ class _NumberedSnapshot(ReplicaSnapshot):
 class WatchedMachine(LedgerStateMachine):
     """The ledger's state machine, which reports each applied entry and each loaded snapshot to `invariants`."""
 
-    def __init__(self, ledger: Ledger, archive: Archive, process: "SimProcess", invariants: RaftInvariants) -> None:
+    def __init__(self, ledger: Ledger, archive: Archive, process: SimProcess, invariants: RaftInvariants) -> None:
         super().__init__(ledger, archive)
         self._process = process
         self._invariants = invariants
@@ -80,7 +80,7 @@ class WatchedMachine(LedgerStateMachine):
 
         return install_and_report
 
-    def _decode(self, index: int, payload: bytes) -> "Command | TransferCommand":
+    def _decode(self, index: int, payload: bytes) -> Command | TransferCommand:
         """Decode a command. The simulated next release changes only the version byte, so reset that byte first."""
         is_next = self._process.release > COMMAND_VERSION and payload[0] == NEXT_COMMAND_VERSION
         return super()._decode(index, bytes((COMMAND_VERSION,)) + payload[1:] if is_next else payload)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import Enum
 from functools import partial
 from http import HTTPStatus
-from typing import Final, TypeVar
+from typing import Final
 
 from raftpay.backup.environment import BackupEnvironment
 from raftpay.backup.stores.bucket import BucketStore, S3ReplyError
@@ -76,17 +76,13 @@ _SLOW: Final = (StoreCondition.SLOW, StoreCondition.AWAY, StoreCondition.LOSING_
 _FLAKES: Final = (*OUTAGES, StoreCondition.ERROR_IN_LISTING, StoreCondition.CONFLICTS, StoreCondition.STORED_BUT_500)
 
 
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
-
-
 class RequestClock:
     """Adds up the time for which the running step of a worker thread has waited for the store."""
 
     def __init__(self) -> None:
         self.waited_s = 0.0
 
-    def map_in_parallel(self, work: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
+    def map_in_parallel[Item, Result](self, work: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
         """Stand in for `parallel_map`: work on the items in order, but count the time as if threads shared them."""
         thread_free_at_s = [self.waited_s] * THREADS
         results = []

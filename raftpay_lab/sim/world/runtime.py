@@ -78,7 +78,7 @@ class SimScheduler:
         if not is_over():
             self.now_s = max(self.now_s, end_s)
 
-    def enter(self, loop: "NodeLoop | None") -> None:
+    def enter(self, loop: NodeLoop | None) -> None:
         """Make asyncio regard this loop as the running one. Skip that if it already does, to save a system call."""
         if loop is not self.entered:
             self.entered = loop
@@ -307,10 +307,10 @@ class NodeLoop(asyncio.AbstractEventLoop):
         else:
             self.deliver(handle.run)
 
-    def create_future(self) -> "asyncio.Future[Any]":
+    def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
-    def create_task(self, coro: Coroutine[Any, Any, Any], **kwargs: Any) -> "asyncio.Task[Any]":  # type: ignore[override]  # asyncio also takes generators
+    def create_task(self, coro: Coroutine[Any, Any, Any], **kwargs: Any) -> asyncio.Task[Any]:
         task = asyncio.Task(coro, loop=self, name=kwargs.get("name"))
         if len(self._tasks) >= TASKS_KEPT:
             self._tasks = [kept for kept in self._tasks if not kept.done()]

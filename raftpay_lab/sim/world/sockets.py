@@ -34,9 +34,9 @@ class Socket(asyncio.Transport):
     `host` is the process that owns this end, `other` is the far end, and `peer` is the address of the far end.
     """
 
-    other: "Socket"
+    other: Socket
 
-    def __init__(self, net: "Sockets", host: "SocketHost", peer: str) -> None:
+    def __init__(self, net: Sockets, host: SocketHost, peer: str) -> None:
         super().__init__()
         self.host = host
         self.peer = peer
@@ -145,7 +145,7 @@ class Socket(asyncio.Transport):
 class SocketHost:
     """One process as the simulated TCP layer sees it, with its address and its open sockets."""
 
-    def __init__(self, address: str, loop: "ConnectedLoop") -> None:
+    def __init__(self, address: str, loop: ConnectedLoop) -> None:
         self.address = address
         self.loop = loop
         # Creates the protocol for each accepted connection, or is None if the process does not listen.
@@ -202,7 +202,7 @@ class Sockets:
                 self.carry(socket, socket.other.hear_end)
         host.sockets.clear()
 
-    def dial(self, host: SocketHost, address: str, dialled: "asyncio.Future[Socket]") -> None:
+    def dial(self, host: SocketHost, address: str, dialled: asyncio.Future[Socket]) -> None:
         """Open a connection to `address`. As with a real kernel, a paused process still accepts connections.
 
         The future `dialled` gets the new socket or a refusal. It never completes if the address is blocked or its
@@ -213,7 +213,7 @@ class Sockets:
             return
         self.schedule.after(self._draw_delay_s(), self._reach, host, address, dialled)
 
-    def _reach(self, host: SocketHost, address: str, dialled: "asyncio.Future[Socket]") -> None:
+    def _reach(self, host: SocketHost, address: str, dialled: asyncio.Future[Socket]) -> None:
         """Accept or refuse a connection attempt that has arrived at `address`, and send the answer back."""
         server = self._listening.get(address)
         if server is None or server.listener is None:
@@ -232,12 +232,12 @@ class Sockets:
         return low + (high - low) * self._rng.random()
 
 
-def _refuse(dialled: "asyncio.Future[Socket]", address: str) -> None:
+def _refuse(dialled: asyncio.Future[Socket], address: str) -> None:
     if not dialled.done():
         dialled.set_exception(ConnectionRefusedError(f"nobody listens at {address}"))
 
 
-def _accept(dialled: "asyncio.Future[Socket]", near: Socket) -> None:
+def _accept(dialled: asyncio.Future[Socket], near: Socket) -> None:
     near.host.sockets[near] = None
     if dialled.done():
         # The caller has stopped waiting for this connection.
@@ -275,7 +275,7 @@ class ConnectedLoop(NodeLoop):
         socket.connect(protocol)
         return socket, protocol
 
-    def _dial(self, address: str) -> "asyncio.Future[Socket]":
+    def _dial(self, address: str) -> asyncio.Future[Socket]:
         dialled: asyncio.Future[Socket] = self.create_future()
         self._sockets.dial(self.host, address, dialled)
         return dialled

@@ -91,7 +91,7 @@ class Payer:
             await self.client.operate(OperatorAction.SET_OVERDRAFT_LIMIT, name, 500)
             for action in (OperatorAction.FREEZE, OperatorAction.UNFREEZE)[: self.rng.randint(1, 2)]:
                 await self.client.operate(action, name)
-        except (NotCommitted, OutcomeUnknown):
+        except NotCommitted, OutcomeUnknown:
             pass  # These have no ids. The accounts are compared in the end, whatever became of them.
         self.rounds += 1
 

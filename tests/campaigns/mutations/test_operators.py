@@ -32,7 +32,7 @@ class Till:
         self._total = total
 
     @classmethod
-    def open(cls) -> "Till":
+    def open(cls) -> Till:
         return cls(100)
 
     @property

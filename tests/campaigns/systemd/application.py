@@ -43,7 +43,7 @@ class Payer(threading.Thread):
         for gateway in self._gateways:
             try:
                 reply = gateway("PUT", path, body)
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 pass
             else:
                 if reply.status in (200, 201):

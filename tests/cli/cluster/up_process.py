@@ -22,7 +22,7 @@ def prepare(data: str = "raftpay-data") -> LocalCluster:
     return cluster
 
 
-def raftpay(*words: str) -> "subprocess.CompletedProcess[str]":
+def raftpay(*words: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "raftpay_cli", *words]
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=END_S)
 

@@ -31,7 +31,7 @@ def ledger() -> Client:
 
 
 @contextmanager
-def paying(*words: str) -> Iterator["subprocess.Popen[str]"]:
+def paying(*words: str) -> Iterator[subprocess.Popen[str]]:
     """Yield a running `raftpay local load`, once it has paid."""
     command = [sys.executable, "-m", "raftpay_cli", "local", "load", *words]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
@@ -44,11 +44,11 @@ def paying(*words: str) -> Iterator["subprocess.Popen[str]"]:
             process.kill()
 
 
-def wait_shown(process: "subprocess.Popen[str]", text: str) -> None:
+def wait_shown(process: subprocess.Popen[str], text: str) -> None:
     assert any(text in line for line in process.stderr)
 
 
-def verdict(process: "subprocess.Popen[str]") -> tuple[int, str]:
+def verdict(process: subprocess.Popen[str]) -> tuple[int, str]:
     process.send_signal(signal.SIGINT)
     output, _ = process.communicate(timeout=120)
     return process.returncode, output

@@ -33,7 +33,7 @@ def recorded_bytes(kind):
 
 
 def rows_of(lookup, places):
-    return [*map(lookup.cells, places, lookup.records(places))]
+    return [*map(lookup.cells, places, lookup.records(places), strict=True)]
 
 
 def places_of(lookup, account):

@@ -159,7 +159,7 @@ class Clerk:
 
     async def _pay_at_once(self, pair, pace):
         options = [self._first_options(sheet) | {"skips_malformed": True} for sheet in pair]
-        results = await asyncio.gather(*map(self._command, pair, options, [None, None], [pace, pace]))
+        results = await asyncio.gather(*map(self._command, pair, options, [None, None], [pace, pace], strict=True))
         outcomes = list(zip(pair, options, results, strict=True))
         finished = [outcome for outcome in outcomes if not isinstance(outcome[2], str)]
         for sheet, given, result in sorted(finished, key=lambda outcome: not outcome[2].summary.created):

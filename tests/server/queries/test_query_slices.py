@@ -107,7 +107,7 @@ class LedgerFixture:
         yield
         self.machine.apply(self.index, payload)
 
-    def most_work(self, ask: Callable[["LedgerFixture"], object]) -> tuple[int, int]:
+    def most_work(self, ask: Callable[[LedgerFixture], object]) -> tuple[int, int]:
         """The most calls, and the most reads, of any slice of a request. Its jobs run off the event loop."""
         self.archive.close()  # All files are opened again.
         calls = most_calls = most_reads = 0

@@ -41,7 +41,7 @@ class Clock:
 class HandTransport(Transport):
     """Puts messages into the lab's links, pickled as on the wire."""
 
-    def __init__(self, lab: "Lab", name: str, owner: SyncObj) -> None:
+    def __init__(self, lab: Lab, name: str, owner: SyncObj) -> None:
         super().__init__(owner, Node(name), [])
         self.lab, self.name = lab, name
 
@@ -56,7 +56,7 @@ class HandTransport(Transport):
 class Ledger(SyncObj):
     """The smallest ledger: the payments in the order in which they were applied here."""
 
-    def __init__(self, lab: "Lab", name: str, conf: SyncObjConf) -> None:
+    def __init__(self, lab: Lab, name: str, conf: SyncObjConf) -> None:
         others = [Node(other) for other in lab.names if other != name]
         super().__init__(
             Node(name), others, conf, nodeClass=Node, transportClass=lambda owner, *_: HandTransport(lab, name, owner)
