@@ -41,8 +41,7 @@ def test_the_demo_does_not_wait_for_the_compiler():
     assert not compiles("demo")
 
 
-# test-pythons runs other interpreters, which cannot load what this one compiles.
-COMPILING = [name for name in TARGETS if name.startswith(("compile", "bench", "test")) and name != "test-pythons"]
+COMPILING = [name for name in TARGETS if name.startswith(("compile", "bench", "test"))]
 
 
 @pytest.mark.parametrize("target", COMPILING)

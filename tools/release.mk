@@ -5,11 +5,10 @@ SEEDS ?= 1 2 3 4 5 6 7 8 9 10
 FAULT_MINUTES ?= 10
 INPUTS ?= 10000000
 SANITIZE_SECONDS ?= 60
-IMAGE_PYTHON = $(shell sed -n 's/^FROM .*python:\([0-9.]*\)-slim.*/\1/p' deploy/Containerfile)
 COMPILE = $(BIN)/uv pip compile --quiet --no-emit-index-url --no-emit-find-links --extra server --extra build pyproject.toml
 LOCK = $(COMPILE) --universal --python-version 3.15 --generate-hashes --custom-compile-command 'make lock'
 
-.PHONY: release-check drill-system endurance dashboard-picture soak fuzz fuzz-http sanitize mutants spark faults check-deploy lock test-versions test-pythons test-payment-stories check-takeover-model
+.PHONY: release-check drill-system endurance dashboard-picture soak fuzz fuzz-http sanitize mutants spark faults check-deploy lock test-versions test-payment-stories check-takeover-model
 
 # Everything that a release needs, as root. It resumes on the same commit. STEPS='fast sim' runs only these, STEPS=--table none.
 release-check: .venv .venv/test .venv/bytecode .venv/programs ## Run everything that a release needs (as root, six to seven hours)
@@ -100,20 +99,6 @@ test-versions: .venv .venv/programs ## Test with the lowest and the newest depen
 		.venv-$$versions/bin/python $(PIP_INSTALL) -r .venv/$$versions.txt && \
 		.venv-$$versions/bin/python $(PIP_INSTALL) --no-deps --no-build-isolation -e . && \
 		.venv-$$versions/bin/python -m pytest $(SPREAD) $(ARGS) || exit 1; \
-	done
-
-# With the locked packages and no compiler. The interpreters come from conda-forge; the pattern leaves out free-threaded ones.
-test-pythons: .venv/dev ## Run the demo, the fast tier and the tests of TLS on the image's Python and on the newest
-	for version in $(IMAGE_PYTHON) $(NEWEST_PYTHON); do \
-		python=.venv-$$version/bin/python && \
-		rm -rf .venv-$$version && \
-		$(BIN)/python -m tests.programs "$(CURDIR)/.venv-$$version" "python $$version.*" "python_abi * *_cp3$${version#3.}" pip && \
-		$$python $(PIP_INSTALL) --require-hashes -r requirements/test.lock && \
-		HATCH_BUILD_NO_HOOKS=true $$python $(PIP_INSTALL) --no-deps --no-build-isolation -e . && \
-		$$python -m pytest $(SPREAD) --tier fast && \
-		$$python -m pytest tests/relay/test_endpoint_tls.py tests/wire/test_tls.py && \
-		$$python -m raftpay_cli demo --out .venv-$$version/demo $(ARGS) && \
-		echo "$$($$python --version) has passed." || exit 1; \
 	done
 
 # Fresh stories of a payer who follows the advice of `raftpay pay`.

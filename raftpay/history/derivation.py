@@ -26,7 +26,7 @@ from raftpay.history.memory import give_back_memory, is_large
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.disk import Disk, RealDisk
 
-PROCESSORS: Final = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+PROCESSORS: Final = os.process_cpu_count() or 1
 # More threads would gain nothing because of the GIL, and each needs the memory for a whole segment.
 _THREADS: Final = min(3, PROCESSORS)
 # The most segments in the queue. It is small because, after a crash, the node must process them before it serves.

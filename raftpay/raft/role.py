@@ -12,7 +12,7 @@ class RaftRole(StrEnum):
     LEADER = "leader"
 
 
-# The role is checked many times for each entry, and Python 3.11 reads a global much faster than a member of an enum.
+# The role is checked many times for each entry, and Python reads a global faster than a member of an enum.
 FOLLOWER: Final[RaftRole] = RaftRole.FOLLOWER
 CANDIDATE: Final[RaftRole] = RaftRole.CANDIDATE
 LEADER: Final[RaftRole] = RaftRole.LEADER

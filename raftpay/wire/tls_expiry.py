@@ -51,8 +51,8 @@ def chain_expiry(chain: Sequence[Expiry]) -> Expiry:
 
 def peer_chain(connection: ssl.SSLObject) -> list[Expiry]:
     """Return the dates of the certificate that the other side has shown, and then those of its known issuers."""
-    # The private method is used on purpose. The public one of Python 3.13 returns the certificates as bytes, which the
-    # standard library cannot decode.
+    # The private method is used on purpose. The public one returns the certificates as bytes, which the standard
+    # library cannot decode.
     links = cast(Any, connection)._sslobj.get_verified_chain()
     if not links:
         # A resumed session remembers only the first certificate.

@@ -137,9 +137,7 @@ def soak(like: SimPlan, *, seconds: float, jobs: int, report: Callable[[str], No
 
 def cores() -> int:
     """Return the number of processor cores that this process may use."""
-    if hasattr(os, "sched_getaffinity"):  # macOS lacks `sched_getaffinity`.
-        return len(os.sched_getaffinity(0))
-    return os.cpu_count() or 1
+    return os.process_cpu_count() or 1
 
 
 @contextmanager

@@ -25,6 +25,7 @@ MISSING_IN_LIBC = {"prctl", "memfd_create", "mallopt", "malloc_trim", "unshare"}
 for module, names in MISSING.items():
     for name in names.split():
         vars(module).pop(name, None)
+os.process_cpu_count = os.cpu_count
 sys.modules.pop("selectors", None)
 sys.modules["uvloop"] = None
 fcntl.F_FULLFSYNC = 51

@@ -1,4 +1,4 @@
-"""Which receivers a relay trusts. `make test-pythons` runs this on newer Pythons, whose defaults are stricter."""
+"""Which receivers a relay trusts."""
 
 import ssl
 from datetime import UTC, datetime, timedelta

@@ -42,7 +42,7 @@ async def syncing(journal):
     async with asyncio.timeout(60):
         yield submit, reports
         await asyncio.to_thread(thread.stop)
-        # On newer Pythons that returns at once if the thread was quick, before the callbacks that it has queued.
+        # That returns at once if the thread was quick, before the callbacks that it has queued.
         await asyncio.sleep(0)
 
 

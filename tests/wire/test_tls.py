@@ -379,7 +379,7 @@ async def test_a_stolen_key_opens_nothing_any_more_once_its_ca_is_dropped(made: 
 
 @pytest.mark.long
 async def test_openssl_finds_nothing_wrong_with_a_certificate(made: Path) -> None:
-    """The strict rules of newer Pythons, asked of OpenSSL itself."""
+    """Python's strict rules, asked of OpenSSL itself."""
     context = ssl.create_default_context(cafile=made / "nodes-ca.crt")
     context.verify_flags |= ssl.VERIFY_X509_STRICT
 

@@ -2,7 +2,7 @@
 
 A process runs that code if it has `Measurement.environment`: Python then finds the probed bytecode in place of the
 usual one. The kernel has each probe's byte at once, so a SIGKILL loses nothing. coverage.py's tracer would lose its
-data, and it doubles the CPU time of a simulator run on Python 3.11.
+data.
 """
 
 import marshal

@@ -66,7 +66,6 @@ STEPS = [
         totals(transfers=r"([\d,]+) transfers, ", callers=r"([\d,]+) callers", leaders=r"(\d+) changes of leader"),
         cores=2,
     ),
-    Step("pythons", "make test-pythons", 12, lines("pythons", r"^Python \S+ has passed\.$", 2), cores=2),
     # All three tiers would take over three hours more.
     Step("versions", "make test-versions ARGS='--tier fast'", 20, totals(tests=r"^=+ .*?(\d+) passed"), cores=2),
     FAILPOINTS,
@@ -141,10 +140,6 @@ ROWS = [
     Row("fuzzers", ("fuzz", "fuzz-http"), "{inputs:,} inputs, {tests:,} tests of the HTTP API"),
     Row("sanitizers", ("sanitize",), "{tests:,} tests, {transfers:,} transfers"),
     Row("payment files", ("judge",), "{stories:,} stories"),
-    Row(
-        "other versions",
-        ("versions", "pythons"),
-        "{tests:,} tests with the lowest and newest dependencies, demos on {pythons} newer Pythons",
-    ),
+    Row("other versions", ("versions",), "{tests:,} tests with the lowest and newest dependencies"),
     Row("packages", ("dist",), "{wheels} wheels"),
 ]

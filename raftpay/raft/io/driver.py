@@ -77,7 +77,7 @@ class Driver:
         """Wait for the running fsync to finish, then wake all callers of `until`."""
         if self._fsync_runner is not None:
             await asyncio.to_thread(self._fsync_runner.stop)
-            # From Python 3.15 on, `to_thread` need not yield. Report the last fsync before the journal closes.
+            # `to_thread` need not yield. Report the last fsync before the journal closes.
             await asyncio.sleep(0)
         self._has_stopped = True
         self._wakeup.set()
