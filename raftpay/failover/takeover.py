@@ -23,6 +23,7 @@ from raftpay.backup.takeover_records import CLOCK_RATE_MAX, Promises, SuccessorR
 from raftpay.backup.target import BackupTarget
 from raftpay.backup.worker import StoreWorker
 from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected, StorageError, detached
+from raftpay.futures import wait_on
 from raftpay.protocol import Predecessor
 from raftpay.storage.marker_files import has_synchronous_origin, read_origin_nodes
 
@@ -73,7 +74,7 @@ class Takeover:
         url = self._target.config.target
         unknown = f"only the backup target {url} shows whether this cluster has had a ledger before"
         search = self._search = self._search or asyncio.create_task(self._find_ledgers())
-        finished, _ = await asyncio.wait([search], timeout=_SEARCH_WAIT_S)
+        finished, _ = await wait_on([search], timeout_s=_SEARCH_WAIT_S)
         if not finished:
             raise NotCommitted(f"{unknown}, and it has not answered yet")
         self._search = None

@@ -23,7 +23,7 @@ from typing import Final
 
 from raftpay.addresses import is_loopback
 from raftpay.errors import ConfigError
-from raftpay.futures import cancel_and_wait
+from raftpay.futures import cancel_and_wait, wait_on
 from raftpay.gateway.acceptor import BACKLOG, Acceptor
 from raftpay.gateway.certificate import HttpsCertificate
 from raftpay.gateway.connection import HttpConnection
@@ -130,7 +130,7 @@ async def serving(gateway: Gateway, listener: socket.socket, *, grace_s: float) 
         has_ended = True
         # Give the replies that are still being written a last moment.
         if answering := [task for connection, task in tasks.items() if not connection.is_idle]:
-            await asyncio.wait(answering, timeout=2 * _LAST_CALL_S)
+            await wait_on(answering, timeout_s=2 * _LAST_CALL_S)
         await cancel_and_wait(*tasks.values())
         await gateway.close()
 

@@ -10,6 +10,7 @@ from typing import Final
 
 from raftpay.client import AsyncClient
 from raftpay.errors import RaftpayError
+from raftpay.futures import wait_on
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.files import SECRET_NAME
 from raftpay.relay.endpoints import Endpoints, Webhook
@@ -59,7 +60,7 @@ class LocalRelay:
     async def aclose(self) -> None:
         while self._task is not None and not self._task.done():
             self._task.cancel()
-            await asyncio.wait([self._task], timeout=_STOP_S)
+            await wait_on([self._task], timeout_s=_STOP_S)
 
     async def _run(self, endpoints: Endpoints) -> None:
         cluster = self._cluster

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from raftpay.admin.discovery import try_status
 from raftpay.errors import ConfigError, LocalClusterError, RaftpayError
-from raftpay.futures import resolve
+from raftpay.futures import resolve, wait_on
 from raftpay.local.cluster import LocalCluster, NodeState
 from raftpay.local.control import (
     LINE_BYTES_MAX,
@@ -114,7 +114,7 @@ class Supervisor:
         self._say(f"starting {names} in {self._cluster.directory}")
         ready = asyncio.create_task(asyncio.to_thread(self._cluster.wait_ready))
         asked = asyncio.create_task(self._stop_asked.wait())
-        await asyncio.wait((ready, asked), return_when=asyncio.FIRST_COMPLETED)
+        await wait_on((ready, asked), return_when=asyncio.FIRST_COMPLETED)
         asked.cancel()
         if not ready.done():
             # A stop was requested first, so `wait_ready` will raise. Retrieve its exception, or asyncio would log it.
@@ -164,7 +164,7 @@ class Supervisor:
             await asyncio.to_thread(self._cluster.kill_all)
         resolve(self._ended, "the nodes were killed")
         if self._connection_tasks:
-            await asyncio.wait(self._connection_tasks, timeout=_LAST_ANSWERS_S)
+            await wait_on(self._connection_tasks, timeout_s=_LAST_ANSWERS_S)
 
     def _close_socket(self) -> None:
         """Stop accepting control requests, and remove the socket.
@@ -223,7 +223,7 @@ class Supervisor:
 
     async def _answer_when_ready(self) -> ControlReply:
         waits = [asyncio.create_task(event.wait()) for event in (self._ready, self._stop_asked)]
-        await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        await wait_on(waits, return_when=asyncio.FIRST_COMPLETED)
         for wait in waits:
             wait.cancel()
         if self._stop_asked.is_set():

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from raftpay.config import ClusterConfig, LimitsConfig, address_complaint
 from raftpay.errors import ConfigError, EngineStoppedError, RaftpayError, StorageError
-from raftpay.futures import resolve
+from raftpay.futures import resolve, wait_on
 from raftpay.log import BackgroundHandler, log_line, log_through
 from raftpay.server.node import Node
 from raftpay.storage.directory import DirectorySwap
@@ -251,7 +251,7 @@ async def _serve(node: Node, stops: list[asyncio.Future[None]], broken: asyncio.
     failure = node.raft.failure
     failed = asyncio.create_task(node.wait_failed(), name="wait for a failure")
     ends: list[asyncio.Future[Any]] = [*stops, broken, failed]  # The type is Any because the results differ.
-    await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+    await wait_on(ends, return_when=asyncio.FIRST_COMPLETED)
     failed.cancel()
     # Check for deleted files first, because they may be the real cause of another error. If the journal is lost, the
     # check also leaves a marker file, and `check_files_are_back` then refuses each start until the journal is back.

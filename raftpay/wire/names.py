@@ -20,6 +20,7 @@ from collections.abc import Callable
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 
+from raftpay.futures import wait_on
 from raftpay.wire.loop_thread import Join, patched_by, real_lock, start_thread
 
 # Once a lookup has taken this long, dials use the last answer.
@@ -147,7 +148,7 @@ async def resolve(host: str) -> list[str]:
     lookup.on_end.add(notify)
     try:
         if lookup.is_running:
-            await asyncio.wait([ended], timeout=lookup.patience_s)
+            await wait_on([ended], timeout_s=lookup.patience_s)
     finally:
         lookup.on_end.discard(notify)
     return lookup.answer()
