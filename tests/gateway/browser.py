@@ -60,6 +60,11 @@ PREFERENCES = {
 }
 
 
+class _Geckodriver(webdriver.FirefoxService):
+    def send_remote_shutdown_command(self) -> None:
+        """Send nothing. The driver refuses that request, and Selenium leaves the refusal open, with a warning."""
+
+
 class Browser(webdriver.Firefox):
     """errors: what the console has shown as errors: uncaught ones, and those that a script logged."""
 
@@ -86,7 +91,7 @@ class Browser(webdriver.Firefox):
             "FONTCONFIG_FILE": str(fonts),
         }
         # With the driver's path given, Selenium looks for none and downloads nothing.
-        super().__init__(options, webdriver.FirefoxService(str(PROGRAMS / "bin/geckodriver"), env=environment))
+        super().__init__(options, _Geckodriver(str(PROGRAMS / "bin/geckodriver"), env=environment))
         self.errors = []
         self.script.add_javascript_error_handler(lambda entry: self.errors.append(entry.text))
         self.script.add_console_message_handler(lambda entry: entry.level == "error" and self.errors.append(entry.text))
