@@ -33,7 +33,7 @@ HEADERS = Path(sysconfig.get_path("include"))
 _TRANSLATING = Lock()
 # Importing it would import raftpay.
 _SOURCES = runpy.run_path(str(Path(__file__).parent / FOLDER / "sources.py"))
-C_FLAGS, DIRECTIVES, SUFFIX, Sources = (_SOURCES[name] for name in ("C_FLAGS", "DIRECTIVES", "SUFFIX", "Sources"))
+C_FLAGS, DIRECTIVES, Sources = (_SOURCES[name] for name in ("C_FLAGS", "DIRECTIVES", "Sources"))
 
 
 class NativeBuildHook(BuildHookInterface[Any]):
@@ -108,17 +108,11 @@ def compiler_command() -> list[str]:
     return words
 
 
-def c_file_of(extension: Path) -> Path:
-    """Returns where build_dist.py keeps the translation for this extension. It fits every version of Python."""
-    return extension.with_name(extension.name.removesuffix(SUFFIX) + ".c")
-
-
 def translate(root: Path, source: Path, target: Path) -> None:
     """Translates one module to C. Raises CalledProcessError.
 
     Cython runs in this process, because starting it takes longer than translating most modules.
     """
-    target.parent.mkdir(exist_ok=True)
     with _TRANSLATING, redirect_stderr(StringIO()) as messages:
         result = Main.compile(
             str(source),
@@ -136,10 +130,8 @@ def compile_module(compiler: list[str], root: Path, source: Path, extension: Pat
     flags = [*C_FLAGS.split(), "-I", str(HEADERS), *shlex.split(os.environ.get("CFLAGS", ""))]
     extension.parent.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(dir=extension.parent) as folder:
-        translated = c_file_of(extension)
-        if not translated.exists():
-            translated = Path(folder, "module.c")
-            translate(root, source, translated)
+        translated = Path(folder, "module.c")
+        translate(root, source, translated)
         made = Path(folder, extension.name)
         command = [*compiler, *flags, str(translated), "-o", str(made)]
         subprocess.run(command, check=True, capture_output=True, text=True)

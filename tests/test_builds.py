@@ -12,7 +12,7 @@ import hatch_build
 from raftpay.admin.probe import probe
 from raftpay.config import load
 from raftpay.local.cluster import LocalCluster
-from raftpay.native.sources import Sources
+from raftpay.native.sources import SUFFIX, Sources
 from tests.manual import ROOT
 from tests.waiting import wait_until
 
@@ -115,7 +115,7 @@ def test_a_stale_extension_stops_neither_a_client_nor_the_version(stale: Path) -
 
 
 def test_without_a_compiler_the_build_removes_stale_and_abandoned_extensions(clone, stale, monkeypatch) -> None:
-    stale.with_name(f"abandoned{hatch_build.SUFFIX}").touch()
+    stale.with_name(f"abandoned{SUFFIX}").touch()
     monkeypatch.setenv("LDSHARED", "no-such-compiler")
 
     assert hatch_build.build(clone) == []
