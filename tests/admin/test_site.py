@@ -192,20 +192,59 @@ def test_compose_gets_its_own_steps_and_the_warnings_about_its_variables(tmp_pat
     assert "install.sh" not in made.stderr
 
 
-def test_the_installer_names_an_old_python_and_keeps_no_link_to_it(processes, tmp_path):
-    script = (ROOT / "raftpay/admin/host_files/install.sh").read_text().replace("/opt/raftpay", f"{tmp_path}/opt")
+def install_raftpay(folder: Path, programs: dict[str, str]) -> str:
+    """Run that function of install.sh into `folder`/opt, with these scripts on the PATH. Returns its errors."""
+    script = (ROOT / "raftpay/admin/host_files/install.sh").read_text().replace("/opt/raftpay", f"{folder}/opt")
     functions = script.partition('\n[ -n "$root" ] ||')[0]
+    path = folder / "path"
+    path.mkdir()
+    for name in ("dirname", "grep", "mktemp", "realpath", "rm", "uname"):
+        (path / name).symlink_to(shutil.which(name))
+    for name, text in programs.items():
+        (path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (path / name).chmod(0o755)
+    command = ["/bin/sh", "-c", f"{functions}\ninstall_raftpay ."]
+    return subprocess.run(command, cwd=folder, env={"PATH": str(path)}, capture_output=True, text=True).stderr
+
+
+@pytest.mark.parametrize(
+    ("programs", "error"),
+    [
+        ({"python3": "true"}, "has no python3.15"),
+        ({"python3.15": "false"}, "python3.15 does not run"),
+        ({"python3.15": '[ "$2" != "import ensurepip" ]'}, "lacks the module ensurepip"),
+        ({"python3.15": '[ "$2" != "import compression.zstd" ]'}, "lacks the module compression.zstd"),
+        ({"python3.15": "true", "systemd-run": "false"}, "a systemd service cannot run python3.15"),
+    ],
+)
+def test_the_installer_says_what_its_python_lacks_and_installs_nothing(processes, tmp_path, programs, error):
+    said = install_raftpay(tmp_path, programs)
+
+    assert error in said
+    assert "deploy.md#install-python" in said
+    assert not (tmp_path / "opt").exists()
+
+
+def test_the_installer_keeps_no_link_to_the_python_of_a_failed_attempt(processes, tmp_path):
     link = tmp_path / "opt/bin/python3"
     link.parent.mkdir(parents=True)
     link.symlink_to("/bin/false")
 
-    def attempt(python):
-        text = f"{functions}\npython3() {{ {python}; }}\ninstall_raftpay ."
-        return subprocess.run(["sh", "-c", text], cwd=tmp_path, capture_output=True, text=True).stderr
+    install_raftpay(tmp_path, {"python3.15": f'{sys.executable} "$@" --without-pip', "systemd-run": "true"})
 
-    assert "python3 is Python 3.9, expected 3.11" in attempt("echo Python 3.9; false")
-    attempt(f'{sys.executable} "$@" --without-pip')
     assert link.resolve() == Path(sys.executable).resolve()
+
+
+def test_the_installer_leaves_an_earlier_release_to_the_upgrade_guide(processes, tmp_path):
+    (tmp_path / "opt/bin").mkdir(parents=True)
+    for name, text in {"raftpay": "true", "pip": "false", "python": "echo Python 3.11.2"}.items():
+        (tmp_path / "opt/bin" / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / "opt/bin" / name).chmod(0o755)
+
+    said = install_raftpay(tmp_path, {})
+
+    assert "has no wheel for the Python 3.11.2" in said
+    assert "upgrade.md" in said
 
 
 def test_git_takes_no_file_of_a_site(processes, tmp_path):

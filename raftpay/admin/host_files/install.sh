@@ -3,8 +3,8 @@
 #
 #   sudo sh install.sh WHEELS
 #
-# WHEELS is the folder that `make dist` filled, one wheel, or a clone. Leave it out if raftpay is in /opt/raftpay
-# already. The script can be repeated, and replaces no file.
+# WHEELS is the folder that `make dist` filled, its wheel, or a clone, and needs python3.15 on root's PATH. Leave it
+# out if raftpay is in /opt/raftpay already. The script can be repeated, and replaces no file.
 #
 #   sudo sh install.sh --renew
 #
@@ -114,25 +114,41 @@ renew() {
     done
 }
 
-# pip chooses among the wheels of a folder without an index, where a stranger's package may have the name raftpay.
+# Stops unless python3.15 has what raftpay needs, and runs as the units run it: not as root, and without home folders.
+check_python() {
+    advice="See docs/operate/deploy.md#install-python"
+    python=$(command -v python3.15) ||
+        fail "root's PATH ($PATH) has no python3.15, and raftpay needs Python 3.15. Install it. $advice"
+    "$python" -c '' || fail "$python does not run, expected Python 3.15. Install it again. $advice"
+    "$python" -c 'import ensurepip' 2> /dev/null ||
+        fail "$python lacks the module ensurepip, which venv needs. Install a package such as python3.15-venv. $advice"
+    "$python" -c 'import compression.zstd' 2> /dev/null ||
+        fail "$python lacks the module compression.zstd. Install a Python 3.15 that was built with libzstd. $advice"
+    systemd-run --quiet --collect --service-type=oneshot -p DynamicUser=yes -p ProtectHome=yes \
+        "$python" -c 'import compression.zstd' ||
+        fail "a systemd service cannot run python3.15, which is $(realpath "$python"). Expected a Python that every
+user can read, outside /root and /home. Install one in a folder such as /opt, with umask 022. $advice"
+}
+
+# pip looks for the wheel of a folder without an index, where a stranger's package may have the name raftpay.
 install_raftpay() {
     package=$(realpath "$1")
     if [ ! -x /opt/raftpay/bin/raftpay ]; then
-        python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
-            fail "python3 is $(python3 --version), expected 3.11 or newer. Put a newer python3 first on root's PATH"
+        check_python
         # venv would keep the links to the Python of an attempt that has failed.
         rm -f /opt/raftpay/bin/python*
+        # After an upgrade, /opt/raftpay is a link, which venv refuses.
+        python3.15 -m venv "$(realpath /opt/raftpay)"
     fi
     [ "$(uname -m)" != x86_64 ] || grep -qw sse4_2 /proc/cpuinfo ||
         warn "this processor lacks x86-64-v2, without which numpy crashes a node. Give a virtual machine a newer model"
-    python3 -m venv /opt/raftpay
     if [ -d "$package" ] && [ ! -f "$package/pyproject.toml" ]; then
         chosen=$(mktemp -d)
         trap 'rm -r "$chosen"' EXIT
         /opt/raftpay/bin/pip download --quiet --no-index --no-deps --only-binary :all: --find-links "$package" \
             --dest "$chosen" raftpay ||
-            fail "$package has no wheel for $(python3 --version) on $(uname -m). raftpay needs Python 3.11 or newer,
-and the wheels that make dist builds on this processor type"
+            fail "$package has no wheel for the $(/opt/raftpay/bin/python --version) of /opt/raftpay on $(uname -m).
+Run make dist on this processor type. If this host has an earlier release, follow docs/operate/upgrade.md instead"
         package=$(ls "$chosen"/*.whl)
     fi
     /opt/raftpay/bin/pip install --quiet "${package}[server]"
