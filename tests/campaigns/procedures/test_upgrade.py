@@ -20,12 +20,11 @@ TARGETS = {', "host2:7300"': "", '"host2:9702", "host3:9702"': ""}
 
 
 def install_release(site, node, source):
-    """Run the script of "Upgrade one node". A link stands in for pip, which tests/campaigns/systemd runs."""
+    """Run the script of "Upgrade one node". A source folder stands in for what tests/campaigns/systemd installs."""
     script = block(
         "upgrade-node",
-        ("umask 022; chosen=$(mktemp -d)", "mkdir -p $DESTDIR/opt"),
-        ("/opt/raftpay/bin/pip download", ":"),
-        ('/opt/raftpay/bin/pip install "$(ls $chosen/*.whl)[server]"', f"ln -sfn {source.root} $DESTDIR/opt/raftpay"),
+        ("/opt/raftpay-$release/bin/python -I -m raftpay_cli --version", "mkdir -p $DESTDIR/opt"),
+        ("/opt/raftpay-$release /opt/raftpay", f"{source.root} $DESTDIR/opt/raftpay"),
         ("raftpay@n1", f"raftpay@{node}"),
         ("--name n1 --deadline 600", f"--name {node} --deadline {DEADLINE_S}"),
     )
