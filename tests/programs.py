@@ -2,8 +2,10 @@
 
 They come from conda-forge, and from Debian where conda-forge has no build. A program of the second kind that is on the
 PATH already is used as it is. `python -m tests.programs FOLDER PACKAGE...` installs only these packages of conda-forge.
+With `--final-path PATH` they are prepared to run at that path, for a folder that is copied to another host.
 """
 
+import argparse
 import asyncio
 import os
 import shutil
@@ -33,12 +35,12 @@ LD_LIBRARY_PATH=$own exec "$own/haproxy" "$@"
 """
 
 
-async def fetch(folder: Path, packages: list[str]) -> None:
+async def fetch(folder: Path, packages: list[str], final_path: Path | None) -> None:
     from rattler import Platform, VirtualPackage, install, solve  # noqa: PLC0415 - it warns, which would fail a test
 
     platforms = [Platform.current(), Platform("noarch")]
     records = await solve(["conda-forge"], packages, platforms=platforms, virtual_packages=VirtualPackage.detect())
-    await install(records, target_prefix=folder)
+    await install(records, target_prefix=folder, alternative_target_prefix=final_path)
 
 
 def extract_from_debian(packages: Sequence[str], root: Path) -> None:
@@ -96,8 +98,8 @@ def install_from_npm(folder: Path) -> None:
     )
 
 
-def main(folder: Path, packages: list[str]) -> None:
-    asyncio.run(fetch(folder, packages or FROM_CONDA_FORGE))
+def main(folder: Path, packages: list[str], final_path: Path | None) -> None:
+    asyncio.run(fetch(folder, packages or FROM_CONDA_FORGE, final_path))
     if packages:
         return
     install_from_npm(folder)
@@ -113,6 +115,10 @@ def main(folder: Path, packages: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), sys.argv[2:])
+    parser = argparse.ArgumentParser()
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("packages", nargs="*")
+    parser.add_argument("--final-path", type=Path)
+    main(**vars(parser.parse_args()))
     # A thread of rattler may still use the interpreter, and then crashes while that is shut down.
     os._exit(0)

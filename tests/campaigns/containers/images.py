@@ -1,7 +1,7 @@
 """Builds deploy/Containerfile with buildah, into archives that are kept in .venv/debian.
 
-No registry is asked. Debian's Python stands in for the two base images: with a compiler for the first, and without one.
-Both trust only the CA of `authority`, so that a test can serve HTTPS to a container.
+No registry is asked. Debian with the Python of debian.py stands in for the two base images: with a compiler for the
+first, and without one. Both trust only the CA of `authority`, so that a test can serve HTTPS to a container.
 """
 
 import hashlib
@@ -16,7 +16,7 @@ from tests.campaigns.systemd.debian import ROOT, run
 from tests.releases.table import Release, unpack
 
 CONTAINERFILE = ROOT / "deploy/Containerfile"
-COMPILER = ("gcc", "libc6-dev", "python3-dev")
+COMPILER = ("gcc", "libc6-dev")
 SERVERS = ("shop.example", "sts.example")
 
 
@@ -46,7 +46,8 @@ def base(*packages: str) -> Path:
             if packages:
                 run("cp", "--dereference", "/etc/resolv.conf", "/etc/hosts", files / "etc")
                 run("chroot", files, *debian.apt_command(*packages))
-            run("chroot", files, "/usr/bin/python3", "-m", "venv", "/usr/local")
+            debian.add_python(files)
+            run("chroot", files, debian.PYTHON_HOME / "bin/python3", "-m", "venv", "/usr/local")
             shutil.rmtree(files / "etc/ssl/certs")
             (files / "etc/ssl/certs").mkdir()
             shutil.copy(authority() / "gateways-ca.crt", files / "etc/ssl/certs/ca-certificates.crt")
@@ -57,7 +58,8 @@ def base(*packages: str) -> Path:
             buildah(scratch, "config", *settings, container)
             buildah(scratch, "commit", container, f"docker-archive:{folder}/image.tar:base:latest")
 
-    return debian.cached("base", f"{debian.root().name} {authority().name} {packages}", fill) / "image.tar"
+    recipe = f"{debian.root().name} {debian.python().name} {authority().name} {packages}"
+    return debian.cached("base", recipe, fill) / "image.tar"
 
 
 def _build(source: Path, folder: Path) -> None:
@@ -94,7 +96,7 @@ def present() -> Path:
 
 
 def of_release(release: Release) -> Path:
-    """The image raftpay:VERSION of a release's code, with the present libraries."""
+    """The image raftpay:VERSION of a release's code, with the present Python and libraries."""
 
     def fill(folder: Path) -> None:
         with tempfile.TemporaryDirectory() as scratch:

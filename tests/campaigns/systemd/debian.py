@@ -1,7 +1,8 @@
-"""A minimal Debian and the wheels of raftpay's dependencies. The first use fetches them into .venv/debian."""
+"""A minimal Debian, a newer Python for it, and the wheels of raftpay's dependencies, all kept in .venv/debian."""
 
 import fcntl
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -15,8 +16,13 @@ from tests.hosts import are_permitted
 ROOT: Final = Path(__file__).resolve().parents[3]
 CACHE: Final = ROOT / ".venv/debian"
 SUITE: Final = "bookworm"
-PYTHON: Final = (3, 11)
-# What the deployment guide asks for, and a way to log in. There is no compiler.
+# Debian's own Python runs the last release. The present one needs another, which a host keeps in PYTHON_HOME.
+DEBIANS_PYTHON: Final = "3.11"
+PYTHON: Final = "3.15"
+PYTHON_HOME: Final = Path(f"/opt/python{PYTHON}")
+# What the last release and its libraries need only on Debian's Python.
+BACKPORTS: Final = ("backports.zstd", "typing-extensions")
+# What the deployment guide asks for, Debian's Python, and a way to log in. There is no compiler.
 HOST_PACKAGES: Final = ("systemd", "systemd-sysv", "python3-venv", "openssl", "openssh-server", "sudo")
 
 
@@ -26,8 +32,6 @@ def obstacle() -> str | None:
         return "needs root"
     if not shutil.which("apt-get"):
         return "needs apt-get, to install its programs from Debian"
-    if sys.version_info[:2] != PYTHON:
-        return f"needs Python {PYTHON[0]}.{PYTHON[1]}, because it makes wheels for Debian {SUITE}"
     install({"ip": "iproute2"})
     return None if are_permitted() else "needs network and mount namespaces, which this machine does not permit"
 
@@ -65,11 +69,37 @@ def cached(name: str, recipe: str, fill: Callable[[Path], object]) -> Path:
     return folder
 
 
+def python() -> Path:
+    """The files that belong in a host's PYTHON_HOME."""
+    # The pattern of the build leaves out the free-threaded interpreter.
+    packages = (f"python {PYTHON}.*", f"python_abi {PYTHON}.* *_cp{PYTHON.replace('.', '')}")
+
+    def fill(folder: Path) -> None:
+        run(sys.executable, "-m", "tests.programs", "--final-path", PYTHON_HOME, folder, *packages, cwd=ROOT)
+        # It comes with CAs of its own, and must trust the host's.
+        run("ln", "-sf", "/etc/ssl/certs/ca-certificates.crt", folder / "ssl/cert.pem")
+
+    return cached("python", f"{PYTHON_HOME} {packages}", fill)
+
+
+def add_python(files: Path) -> None:
+    """Copy that Python into the files of a host. It is not on the host's PATH yet."""
+    run("cp", "--archive", "--reflink=auto", python(), files / PYTHON_HOME.relative_to("/"))
+
+
 def wheels() -> Path:
-    """What raftpay needs to be built and to run. It stands in for the package index."""
+    """What raftpay needs to be built and to run, on both Pythons. It stands in for the package index."""
     lock = ROOT / "requirements/run.lock"
-    command = [sys.executable, "-m", "pip", "wheel", "--quiet", "--use-pep517", "--requirement", lock, "--wheel-dir"]
-    return cached("wheels", lock.read_text(), lambda folder: run(*command, folder))
+    # The locked versions need not exist for Debian's Python, so that gets the newest ones that do.
+    for_debians_python = [*re.findall(r"^([\w.-]+)==", lock.read_text(), re.MULTILINE), *BACKPORTS]
+
+    def fill(folder: Path) -> None:
+        pip = [sys.executable, "-m", "pip", "--quiet", "--python", python() / "bin/python3"]
+        run(*pip, "wheel", "--use-pep517", "--requirement", lock, "--wheel-dir", folder)
+        only_wheels = ["--only-binary=:all:", f"--python-version={DEBIANS_PYTHON}", "--find-links", folder]
+        run(*pip, "download", *only_wheels, "--dest", folder, *for_debians_python)
+
+    return cached("wheels", f"{PYTHON} {DEBIANS_PYTHON} {BACKPORTS} {lock.read_text()}", fill)
 
 
 def root() -> Path:

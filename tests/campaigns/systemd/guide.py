@@ -1,5 +1,6 @@
 """The manual's own commands, with a folder in place of the bucket."""
 
+import re
 from pathlib import Path
 from typing import Final
 
@@ -45,12 +46,30 @@ def renew(node: str) -> str:
     return for_node(block("install-certificates"), node)
 
 
-def upgrade(node: str) -> str:
-    return for_node(block("upgrade-node"), node)
+def _release(version: str) -> tuple[str, str]:
+    return "release=0.13.0", f"release={version}"
 
 
-def offer_old_wheel(node: str, wheel: str) -> str:
-    return for_node(block("copy-old-wheel", ("OLD_WHEEL", wheel)), node)
+def install_release(version: str) -> str:
+    return block("install-release", _release(version))
+
+
+def install_old_release(version: str) -> str:
+    """With the changes that "Go back" asks for on a host that never had this release."""
+    script = install_release(version).replace("python3.15", "python3")
+    return re.sub(r"systemd-run .*?&&\n", "", script, flags=re.DOTALL)
+
+
+def upgrade(node: str, version: str) -> str:
+    return for_node(block("upgrade-node", _release(version)), node)
+
+
+def upgrade_other_host(version: str) -> str:
+    return block("upgrade-other-host", _release(version))
+
+
+def refresh_installers(clone: Path) -> str:
+    return block("refresh-installers", ("CLONE", str(clone)))
 
 
 def manage_access() -> str:

@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -79,6 +80,7 @@ class Machine:
     def provision(self, login_key: Path, trusted_ca: Path, names: str) -> None:
         """`names` is the text of its /etc/hosts."""
         run("cp", "--archive", "--reflink=auto", debian.root(), self.root)
+        debian.add_python(self.root)
         etc = self.root / "etc"
         (etc / "hostname").write_text(f"{self.name}\n")
         (etc / "hosts").write_text(names)
@@ -113,6 +115,14 @@ class Machine:
         """Run a shell script as root, in the operator's home. Returns what it printed."""
         quoted = script.replace("'", "'\\''")
         return run("ssh", self.name, f"sudo sh -ec '{quoted}'").strip()
+
+    def fail(self, script: str) -> str:
+        """Run a shell script that must fail, as `sudo` does. Returns both of its outputs."""
+        return self.sudo(f"if sh -c {shlex.quote(script)} 2>&1; then exit 1; fi")
+
+    def offer_python(self, home: Path = debian.PYTHON_HOME) -> None:
+        """Put the Python that is in this folder of the host on its PATH."""
+        self.sudo(f"ln -sf {home}/bin/python{debian.PYTHON} /usr/bin/")
 
     def shut_down_for_reboot(self) -> None:
         assert self._nspawn is not None

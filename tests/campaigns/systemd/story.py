@@ -2,17 +2,21 @@
 
     python -m tests.campaigns.systemd.story FOLDER CGROUP...
 
-It must run in namespaces of its own, as test_site.py starts it. FOLDER has the wheels in `last/` and `present/`.
+It must run in namespaces of its own, as test_site.py starts it. FOLDER has the wheels in `last/` and `present/`,
+and the last release's code in `source/`.
 """
 
 import json
 import os
 import re
+import shlex
 import shutil
 import ssl
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -22,19 +26,21 @@ from raftpay import Client, TransferQuery
 from raftpay.admin.certificates import make_gateway_certificate
 from raftpay.config import load
 from tests import waiting
-from tests.campaigns.systemd import guide
+from tests.campaigns.systemd import debian, guide
 from tests.campaigns.systemd.application import Payer, Receiver
 from tests.campaigns.systemd.debian import ROOT, run
 from tests.campaigns.systemd.guide import NODES, host_of
 from tests.campaigns.systemd.machines import Machine, make_ssh
 from tests.hosts import NETWORK, Hosts
-from tests.releases.table import LAST
+from tests.releases.table import LAST, Code
 
 DEADLINE_S: Final = 180
 GATEWAYS: Final = ("n1", "n2")
 DESK: Final = f"{NETWORK}1"
 SHOP: Final = "shop.example"
 VERIFY_HOST: Final = "verify"
+INSTALLER: Final = "raftpay/admin/host_files/install.sh"
+PRESENT_VERSION: Final = raftpay.__version__
 
 
 wait_until = partial(waiting.wait_until, deadline_s=DEADLINE_S, pause_s=0.5)
@@ -54,6 +60,17 @@ def do(script: str, folder: Path) -> str:
     return ended.stdout
 
 
+@contextmanager
+def python_in_roots_home(machine: Machine) -> Iterator[None]:
+    """As pyenv and uv install it. Afterwards the host's Python is in its proper place, and on the PATH."""
+    hidden = Path("/root/python")
+    machine.sudo(f"mv {debian.PYTHON_HOME} {hidden}")
+    machine.offer_python(hidden)
+    yield
+    machine.sudo(f"mv {hidden} {debian.PYTHON_HOME}")
+    machine.offer_python()
+
+
 class Story:
     """Each public method is a chapter. They follow each other in the order of `main`."""
 
@@ -62,7 +79,10 @@ class Story:
         self._site = folder / "pay"
         self._machines = machines
         self._verify_host = verify_host
-        do(guide.init(), folder)
+        last = Code(folder / "source")
+        variables = shlex.join(f"{name}={value}" for name, value in last.environment.items())
+        do(f"env {variables} {guide.init()}", folder)
+        assert (self._site / "n1/install.sh").read_text() == (last.root / INSTALLER).read_text()
         secret = (self._site / "webhook.secret").read_text()
         self._receiver = Receiver(DESK, folder / "shop/gateway-shop.crt", secret)
         self._payer = Payer([f"https://{host_of(node)}:7300" for node in GATEWAYS], self._site / "tls")
@@ -78,22 +98,38 @@ class Story:
         assert {status["version"] for status in self._statuses()} == {LAST.version}
         self._payer.start()
 
-    def upgrade(self) -> None:
+    def try_to_upgrade_too_early(self) -> None:
+        machine = self._machines["n1"]
+        before = self._of_unit("n1", "MainPID")
+
+        def attempt() -> str:
+            said = machine.fail(guide.install_release(PRESENT_VERSION))
+            machine.fail(guide.upgrade("n1", PRESENT_VERSION))
+            assert self._of_unit("n1", "MainPID") == before, "the node was stopped"
+            return said
+
+        assert f"Failed to find executable python{debian.PYTHON}" in attempt()
+        with python_in_roots_home(machine):
+            assert "Job for run-" in attempt()
+        assert "cannot access 'dist/raftpay-" in attempt()
+
+    def install_the_present_release(self) -> None:
         self._offer_wheels("present")
-        for node, machine in self._machines.items():
+        before = [self._of_unit(node, "MainPID") for node in NODES]
+        for machine in self._machines.values():
+            machine.offer_python()
             do(f"scp -rp dist {machine.name}:", self._folder)
-            print(machine.sudo(guide.upgrade(node)))
-            self.wait_for_payments()
-        assert {(one["version"], one["is_compiled"]) for one in self._statuses()} == {(raftpay.__version__, True)}
-        assert raftpay.__version__ in run("ssh", host_of("n1"), "raftpay --version")
+            print(machine.sudo(guide.install_release(PRESENT_VERSION)))
+        self._machines["n1"].sudo(guide.install_release(PRESENT_VERSION))
+        assert [self._of_unit(node, "MainPID") for node in NODES] == before, "a node was restarted"
+
+    def upgrade(self) -> None:
+        self._switch_to(PRESENT_VERSION, debian.PYTHON, ROOT)
+        assert all(status["is_compiled"] for status in self._statuses())
         assert "3 of 3 nodes up" in run("ssh", host_of("n1"), guide.status_on_a_host())
 
     def go_back(self) -> None:
-        for node, machine in self._machines.items():
-            do(guide.offer_old_wheel(node, "last/*.whl"), self._folder)
-            print(machine.sudo(guide.upgrade(node)))
-            self.wait_for_payments()
-        assert {status["version"] for status in self._statuses()} == {LAST.version}
+        self._switch_to(LAST.version, debian.DEBIANS_PYTHON, self._folder / "source")
 
     def follow_the_pages_after_deploy(self) -> None:
         """The payer uses the token of deploy.md, so the story ends here if a later page revokes that."""
@@ -111,10 +147,22 @@ class Story:
         wait_until(host.is_up, "the verify host is up")
         (wheel,) = self._folder.glob("present/*.whl")
         run("scp", "-rp", wheel, ROOT / "deploy", self._site / "backup.identity", f"{host.name}:")
+        assert "Failed to find executable" in host.fail(guide.set_up_verify_host(wheel.name))
+        host.offer_python()
         # Its last command waits for the first test, and fails with it.
         host.sudo(guide.set_up_verify_host(wheel.name))
         print(host.sudo("journalctl --unit raftpay-verify"))
         assert host.sudo("systemctl is-active raftpay-verify.timer") == "active"
+
+    def take_the_verify_host_back_and_forth(self) -> None:
+        """It never had the last release."""
+        host = self._verify_host
+        run("scp", "-rp", self._folder / "last", f"{host.name}:dist")
+        host.sudo(guide.install_old_release(LAST.version))
+        for version in (LAST.version, PRESENT_VERSION):
+            host.sudo(guide.upgrade_other_host(version))
+            assert version in host.sudo("/opt/raftpay/bin/raftpay --version")
+            host.sudo("systemctl start raftpay-verify")
         host.cut_power()
 
     def renew_certificates(self) -> None:
@@ -134,6 +182,15 @@ class Story:
         self.wait_for_payments()
         assert "Warning" not in do(guide.install("n2"), self._folder)
         self._wait_until_ready("n2")
+
+    def install_a_new_host(self) -> None:
+        machine = self._machines["n3"]
+        machine.sudo("systemctl stop 'raftpay*'; rm -r /opt/raftpay* /var/lib/raftpay /usr/bin/python3.15")
+        assert "has no python3.15" in shell(guide.install("n3"), self._folder).stdout
+        with python_in_roots_home(machine):
+            assert "cannot run python3.15, which is /root/" in shell(guide.install("n3"), self._folder).stdout
+        do(guide.install("n3"), self._folder)
+        self._wait_until_ready("n3")
 
     def reboot_the_leader(self) -> None:
         leader = self._leader()
@@ -220,6 +277,16 @@ class Story:
         with Client(config.client_addresses, certificate=config.certificate, deadline_s=DEADLINE_S) as client:
             return [transfer.id for transfer in client.iter_transfers(TransferQuery(currency="EUR"))]
 
+    def _switch_to(self, version: str, python: str, clone: Path) -> None:
+        for node, machine in self._machines.items():
+            print(machine.sudo(guide.upgrade(node, version)))
+            self.wait_for_payments()
+            assert version in run("ssh", machine.name, "raftpay --version")
+            pids = machine.sudo("systemctl show --value --property MainPID 'raftpay*.service'").split()
+            assert {Path(machine.sudo(f"readlink /proc/{pid}/exe")).name for pid in pids} == {f"python{python}"}
+        assert {status["version"] for status in self._statuses()} == {version}
+        do(guide.refresh_installers(clone), self._site)
+
     def _offer_wheels(self, release: str) -> None:
         shutil.rmtree(self._folder / "dist", ignore_errors=True)
         shutil.copytree(self._folder / release, self._folder / "dist")
@@ -274,14 +341,18 @@ def main(folder: Path, cgroups: list[Path]) -> None:
     started_s = time.monotonic()
     for chapter in (
         story.install_the_last_release,
+        story.try_to_upgrade_too_early,
+        story.install_the_present_release,
         story.upgrade,
         story.go_back,
         story.upgrade,
         story.follow_the_pages_after_deploy,
         story.find_who_fills_a_quota,
         story.verify_on_another_host,
+        story.take_the_verify_host_back_and_forth,
         story.renew_certificates,
         story.lose_a_volume,
+        story.install_a_new_host,
         story.reboot_the_leader,
         story.hang_the_leader,
         story.cut_all_power,

@@ -22,8 +22,12 @@ def build_wheels(folder: Path) -> None:
     build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory"]
     run(*build, folder / "present", cwd=ROOT)
     source = unpack(RELEASES[-1], folder / "source").root
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
+    for name in ("README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
+    # The kept source has no pyproject.toml. That release's differed in these two requirements.
+    project = (ROOT / "pyproject.toml").read_text()
+    project = project.replace(f'">={debian.PYTHON}"', f'">={debian.DEBIANS_PYTHON}"')
+    (source / "pyproject.toml").write_text(project.replace("\nserver = [", '\nserver = ["backports.zstd",'))
     run(*build, folder / "last", cwd=source, HATCH_BUILD_NO_HOOKS="true")
 
 
@@ -31,9 +35,12 @@ def test_the_manual_has_the_commands_that_the_hosts_are_given() -> None:
     assert "aws.env" not in guide.init()
     assert "for n in 2;" in guide.install("n2")
     assert "host3" in guide.renew("n3")
-    assert "raftpay@n3" in guide.upgrade("n3")
+    assert "raftpay@n3" in guide.upgrade("n3", "1.2.3")
     assert all([guide.check(), guide.backup_upkeep()])
-    assert "old.whl host3:" in guide.offer_old_wheel("n3", "old.whl")
+    assert "release=1.2.3" in guide.upgrade_other_host("1.2.3")
+    assert f"python{debian.PYTHON} -m venv" in guide.install_release("1.2.3")
+    assert "systemd-run" not in guide.install_old_release("1.2.3")
+    assert str(ROOT) in guide.refresh_installers(ROOT)
     assert "new.whl[server]" in guide.set_up_verify_host("new.whl")
     assert "in 2 3;" in guide.restore_on_the_other_hosts("ticket")
     assert "in 1 2 3;" in guide.start_restored_nodes()
