@@ -124,12 +124,13 @@ class Story:
         assert [self._of_unit(node, "MainPID") for node in NODES] == before, "a node was restarted"
 
     def upgrade(self) -> None:
-        self._switch_to(PRESENT_VERSION, debian.PYTHON, ROOT)
+        self._switch_to(PRESENT_VERSION, debian.PYTHON)
+        do(guide.refresh_installers(ROOT), self._site)
         assert all(status["is_compiled"] for status in self._statuses())
         assert "3 of 3 nodes up" in run("ssh", host_of("n1"), guide.status_on_a_host())
 
     def go_back(self) -> None:
-        self._switch_to(LAST.version, debian.DEBIANS_PYTHON, self._folder / "source")
+        self._switch_to(LAST.version, debian.DEBIANS_PYTHON)
 
     def follow_the_pages_after_deploy(self) -> None:
         """The payer uses the token of deploy.md, so the story ends here if a later page revokes that."""
@@ -277,7 +278,7 @@ class Story:
         with Client(config.client_addresses, certificate=config.certificate, deadline_s=DEADLINE_S) as client:
             return [transfer.id for transfer in client.iter_transfers(TransferQuery(currency="EUR"))]
 
-    def _switch_to(self, version: str, python: str, clone: Path) -> None:
+    def _switch_to(self, version: str, python: str) -> None:
         for node, machine in self._machines.items():
             print(machine.sudo(guide.upgrade(node, version)))
             self.wait_for_payments()
@@ -285,7 +286,6 @@ class Story:
             pids = machine.sudo("systemctl show --value --property MainPID 'raftpay*.service'").split()
             assert {Path(machine.sudo(f"readlink /proc/{pid}/exe")).name for pid in pids} == {f"python{python}"}
         assert {status["version"] for status in self._statuses()} == {version}
-        do(guide.refresh_installers(clone), self._site)
 
     def _offer_wheels(self, release: str) -> None:
         shutil.rmtree(self._folder / "dist", ignore_errors=True)
