@@ -44,6 +44,7 @@ def test_a_gateway_without_nodes_says_so():
         assert b"raftpay_gateway_reaches_ledger 0\n" in web("GET", "/metrics").data
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_each_worker_shows_the_requests_of_all():
     counts = RequestCounts(2)
 
