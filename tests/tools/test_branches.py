@@ -85,10 +85,11 @@ def test_probes_still_work_while_python_shuts_down(tmp_path):
 
 
 @pytest.mark.long
-def test_each_branch_that_coverage_py_knows_in_the_core_has_a_probe():
+def test_each_branch_that_coverage_py_knows_in_the_core_has_a_probe(request):
     import coverage  # noqa: PLC0415  `make test` does not install it
 
     reference = coverage.Coverage(branch=True, data_file=None)
+    request.addfinalizer(lambda: reference.get_data().close(force=True))
     reference.get_data().add_arcs({})
     assert [package for package in PACKAGES if not any((ROOT / package).rglob("*.py"))] == []
     for path in (path for package in PACKAGES for path in (ROOT / package).rglob("*.py")):

@@ -1,6 +1,7 @@
 """A site runs under a real systemd, installed by the manual's own commands. story.py says what happens to it."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -24,8 +25,8 @@ def build_wheels(folder: Path) -> None:
     source = unpack(RELEASES[-1], folder / "source").root
     for name in ("README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
-    # The kept source has no pyproject.toml. That release's differed in these two requirements.
-    project = (ROOT / "pyproject.toml").read_text()
+    # The kept source has no pyproject.toml. That release's took an older Python and older libraries, and a backport.
+    project = re.sub(r">=[\d.]+,<", "<", (ROOT / "pyproject.toml").read_text())
     project = project.replace(f'">={debian.PYTHON}"', f'">={debian.DEBIANS_PYTHON}"')
     (source / "pyproject.toml").write_text(project.replace("\nserver = [", '\nserver = ["backports.zstd",'))
     run(*build, folder / "last", cwd=source, HATCH_BUILD_NO_HOOKS="true")
