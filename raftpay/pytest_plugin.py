@@ -3,6 +3,9 @@
 Every run of pytest loads this module, so the rest of raftpay is imported only when a test asks for a fixture.
 """
 
+# Some versions of pytest evaluate the annotations of fixtures, which name types that are not imported.
+from __future__ import annotations
+
 from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
