@@ -25,7 +25,7 @@ from raftpay.history.columns import segment_of
 from raftpay.history.index.keys import KeyHasher
 from raftpay.history.index.lookup_format import encode_lookup
 from raftpay.history.index.runs import segment_run, write_run
-from raftpay.history.parquet.codec import parquet_file
+from raftpay.history.parquet import codec
 from raftpay.ledger import (
     AMOUNT_MAX,
     Access,
@@ -396,11 +396,22 @@ def sealed_files(rows: SegmentRows) -> Iterator[bytes]:
     manifest = manifest_of(segment, b"")
     for columns in segment.tables.values():
         if len(columns):
-            yield parquet_file(columns, file_metadata(manifest))
+            yield codec.parquet_file(columns, file_metadata(manifest))
     yield from encode_lookup(segment, manifest, [])
     run = file_in_memory("run", ())
     run_steps(write_run(run, *segment_run(HASHER, segment, manifest)))
     yield run.pread(run.size(), 0)
+
+
+def uncompressed_frame(data: memoryview, _level: int) -> bytes:
+    """Returns a Zstandard frame of raw blocks (RFC 8878), which is the same with every version of the library."""
+    block_bytes = 128 * 1024
+    parts = [b"\x28\xb5\x2f\xfd\xa0", len(data).to_bytes(4, "little")]
+    for start in range(0, len(data), block_bytes):
+        block = data[start : start + block_bytes]
+        is_last = start + block_bytes >= len(data)
+        parts += [(len(block) << 3 | is_last).to_bytes(3, "little"), block]
+    return b"".join(parts)
 
 
 def compare(seeds: list[int]) -> Counter[str]:
@@ -428,8 +439,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--for", type=float, default=60, dest="seconds", help="seconds")
     parser.add_argument("--play", type=int, nargs="+", help="only print what these seeds give")
+    parser.add_argument("--uncompressed", action="store_true", help="with --play: seal files without compressing them")
     options = parser.parse_args()
     if options.play:
+        if options.uncompressed:
+            codec.zstd.compress = uncompressed_frame
         for seed in options.play:
             for line in Run(seed).play():
                 print(line, flush=True)
