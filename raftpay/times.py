@@ -84,6 +84,9 @@ def parse_time(text: str) -> TimeRange:
         day = date.fromisoformat(parts["day"])
         zone = _zone(parts)
         if parts["clock"]:
+            # `time.fromisoformat` would read the end of the day as its start.
+            if parts["clock"].startswith("24"):
+                raise ValueError("the hour must be 0 to 23, so write midnight as 00:00 of the next day")
             start = _instant(datetime.combine(day, time.fromisoformat(parts["clock"]), zone))
             start += int((parts["fraction"] or "").ljust(9, "0"))
             return TimeRange(start, start)

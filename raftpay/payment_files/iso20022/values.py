@@ -139,10 +139,9 @@ def read_time(fields: Fields, path: str, zone: datetime.tzinfo) -> datetime.date
     match = _DATE.fullmatch(fields.get(path, ""))
     written = match[1] + (match[2] or "") if match else ""
     try:
-        # XML Schema allows 24:00:00 and Python does not, so parse it as 00:00:00 and add a day.
-        time = datetime.datetime.fromisoformat(written.replace("T24:00:00", "T00:00:00"))
-        return time.replace(tzinfo=time.tzinfo or zone) + datetime.timedelta(days="T24:00:00" in written)
-    except ValueError, OverflowError:
+        time = datetime.datetime.fromisoformat(written)
+        return time.replace(tzinfo=time.tzinfo or zone)
+    except ValueError:
         refuse("DT01", fields, path, "a date like 2026-12-31, or a time like 2026-12-31T09:30:00")
 
 
