@@ -2,6 +2,7 @@
 
 import csv
 import json
+import locale
 import os
 import pty
 import re
@@ -180,6 +181,28 @@ def test_what_cannot_be_used_is_exit_code_2_and_nothing_is_sent(
         assert node.requests == 0
     assert code == 2
     assert message in " ".join(capsys.readouterr().err.split())
+
+
+@pytest.mark.parametrize(
+    ("encoding", "utf8_mode", "name", "code"),
+    [
+        ("ISO-8859-1", "", "M\udce4rz", 2),
+        ("ISO-8859-1", "", "März", 2),
+        ("ISO-8859-1", "", "march", 0),
+        ("ISO-8859-1", "0", "März", 0),
+        ("ISO-8859-1", "1", "März", 0),
+        ("UTF-8", "", "März", 0),
+        ("ANSI_X3.4-1968", "", "März", 0),
+    ],
+)
+def test_a_name_that_the_locale_reads_differently_is_refused(
+    encoding, utf8_mode, name, code, *, tmp_path, capsys, monkeypatch
+):
+    monkeypatch.setattr(locale, "getencoding", lambda: encoding)
+    monkeypatch.setenv("PYTHONUTF8", utf8_mode)
+
+    assert run(["pay", str(payments(tmp_path)), "--run", name, "--check"]) == code
+    assert ("PYTHONUTF8=0" in capsys.readouterr().err) == bool(code)
 
 
 def test_a_check_needs_no_cluster_and_lists_what_is_malformed(
