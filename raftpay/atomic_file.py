@@ -9,6 +9,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
+from raftpay.paths import exists
+
 
 @contextmanager
 def replace_atomically(path: Path, *, mode: int = 0o666) -> Iterator[BinaryIO]:
@@ -35,7 +37,7 @@ def rewrite(path: Path, data: bytes) -> None:
     the link stays and its target is replaced.
     """
     path = path.resolve()
-    old = path.stat() if path.exists() else None
+    old = path.stat() if exists(path) else None
     try:
         # The replacement of an existing file is private until it has been given that file's mode.
         with replace_atomically(path, mode=0o666 if old is None else 0o600) as file:

@@ -30,6 +30,7 @@ from raftpay.atomic_file import rewrite
 from raftpay.backup.keys import BackupKeys, make_key_files
 from raftpay.config import ClusterConfig, NodeConfig, check_store_url, check_zones, name_complaint, parse
 from raftpay.errors import ConfigError
+from raftpay.paths import exists, is_file
 from raftpay.protocol import MemberInfo
 from raftpay.storage.directory import IDENTITY_NAME as DIRECTORY_IDENTITY
 from raftpay.wire.tls import CLIENTS_CA, NODES_CA
@@ -126,7 +127,7 @@ def _certificates(primary: ClusterConfig) -> dict[str, Path]:
     folder = primary.tls.folder
     stems = (NODES_CA, CLIENTS_CA, f"client-{primary.tls.client}")
     paths = [folder / f"{stem}.{kind}" for stem in stems for kind in ("crt", "key")]
-    if missing := [path.name for path in paths if not path.exists()]:
+    if missing := [path.name for path in paths if not exists(path)]:
         raise ConfigError(
             f"{folder} lacks {', '.join(missing)}. A standby needs the same CAs, or clients could not use it: name the "
             "cluster file in the folder that `raftpay init` made, not a host's copy"
@@ -408,7 +409,7 @@ class NewHost:
         self._config = parse(_render_document(self._document), config.path)
         self._keys = _backup_key_files(config)
         # A node with a new name takes over the backup's environment variables from the folder of the node it replaces.
-        if name != old and (variables := config.path.parent / old / BACKUP_ENV_NAME).is_file():
+        if name != old and is_file(variables := config.path.parent / old / BACKUP_ENV_NAME):
             self._keys = {**self._keys, BACKUP_ENV_NAME: variables}
         self.node: NodeConfig = self._config.node(name)
         # `is_member` is true if the cluster already knows the node. `folder` is what to copy to the new host.
@@ -441,7 +442,7 @@ class NewHost:
         path = self._config.path
         before = path.with_name(f"{path.name}.before-{self.node.name}")
         try:
-            if not before.exists():
+            if not exists(before):
                 shutil.copy(path, before)
             rewrite(path, _render_document(self._document).encode())
         except OSError as error:
@@ -537,7 +538,7 @@ def _backup_key_files(config: ClusterConfig) -> dict[str, Path]:
     if config.tls is not None:
         needed.append(config.tls.folder / f"{NODES_CA}.key")
     for path in needed:
-        if not path.is_file():
+        if not is_file(path):
             raise ConfigError(
                 f"{path} is missing, and the new host's files cannot be made without it. Put it there, or use the "
                 "cluster file in the folder that `raftpay init` made. Nothing was changed"

@@ -19,6 +19,7 @@ from raftpay.admin.cluster_files import BACKUP_ENV_NAME, backup_folder
 from raftpay.admin.site import SiteProcess
 from raftpay.config import ClusterConfig
 from raftpay.errors import ConfigError
+from raftpay.paths import exists
 
 COMPOSE_NAME: Final = "compose.yaml"
 # The working directory inside the container image.
@@ -123,7 +124,7 @@ def _http_health_check(scheme: str, process: SiteProcess) -> Service:
 
 
 def _backup_variables(config: ClusterConfig, node: str) -> Service:
-    has_env = (config.path.parent / node / BACKUP_ENV_NAME).exists()
+    has_env = exists(config.path.parent / node / BACKUP_ENV_NAME)
     return {"env_file": [f"./{node}/{BACKUP_ENV_NAME}"]} if has_env else {}
 
 

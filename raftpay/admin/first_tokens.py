@@ -15,6 +15,7 @@ from raftpay.client import Client
 from raftpay.config import ClusterConfig
 from raftpay.errors import ConfigError
 from raftpay.ledger.types import ExtraRight
+from raftpay.paths import exists
 from raftpay.protocol import Role
 
 GRANTS_NAME: Final = "first-tokens.toml"
@@ -36,7 +37,7 @@ def tls_folder(config: ClusterConfig) -> Path:
 def read_first_tokens(config: ClusterConfig) -> dict[str, tuple[Grant, str]]:
     """Return the grant and the token of each name that `raftpay found` has yet to grant. Raises ConfigError."""
     path = config.path.with_name(GRANTS_NAME)
-    if not path.exists():
+    if not exists(path):
         return {}
     try:
         grants = msgspec.convert(tomllib.loads(path.read_text()), dict[str, Grant])

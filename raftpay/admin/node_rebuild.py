@@ -19,6 +19,7 @@ from raftpay.admin.forked_peers import forked_peers
 from raftpay.config import ClusterConfig
 from raftpay.errors import DataDirectoryError, LocalClusterError
 from raftpay.history.missing import is_partial
+from raftpay.paths import exists, is_dir
 from raftpay.storage.directory import ASIDE_PREFIX, IDENTITY_NAME, contents, lock_if_unused, take_lock
 from raftpay.storage.disk import RealDisk, storage_error
 from raftpay.storage.marker_files import forget_history_key
@@ -47,7 +48,7 @@ def put_aside(
         _check_not_forked(path, config.cluster_id, name)
         _wait_for_other_copy(config, name, leader_within_s, through)
     # `contents` leaves out the lock file, leftovers, and the data that an earlier rebuild has put aside.
-    if not path.is_dir() or not contents(path):
+    if not is_dir(path) or not contents(path):
         return None
     lock = take_lock(path)
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
@@ -111,7 +112,7 @@ def _move_contents(path: Path, stamp: str) -> Path:
 
 
 def _require_unused(aside: Path) -> Path:
-    if aside.exists():
+    if exists(aside):
         raise DataDirectoryError(f"{aside} exists; run this again in a second")
     return aside
 

@@ -24,6 +24,7 @@ from raftpay.admin.first_tokens import GRANTS_NAME, Grant, tls_folder
 from raftpay.client.ids import new_token
 from raftpay.config import ClusterConfig, name_complaint
 from raftpay.errors import ConfigError
+from raftpay.paths import exists, is_file
 from raftpay.protocol import Role
 from raftpay.wire.tls import NODES_CA
 
@@ -119,7 +120,7 @@ def address_options(addresses: Sequence[str]) -> str:
 
 def _copy_shared_secrets(primary: ClusterConfig, standby: ClusterConfig, options: SiteOptions) -> None:
     """Give a standby its primary's CA for gateways and secrets for relays, so that callers and receivers trust both."""
-    if options.gateways and (tls_folder(primary) / f"{GATEWAYS_CA}.crt").exists():
+    if options.gateways and exists(tls_folder(primary) / f"{GATEWAYS_CA}.crt"):
         for name in (f"{GATEWAYS_CA}.crt", f"{GATEWAYS_CA}.key"):
             _copy_secret(tls_folder(primary) / name, tls_folder(standby), "--gateway")
     if options.relays:
@@ -128,7 +129,7 @@ def _copy_shared_secrets(primary: ClusterConfig, standby: ClusterConfig, options
 
 
 def _copy_secret(source: Path, folder: Path, option: str) -> None:
-    if not source.is_file():
+    if not is_file(source):
         raise ConfigError(
             f"{option}: both deployments must use {source}, which is missing. Put it there, or leave out {option}"
         )

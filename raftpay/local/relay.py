@@ -13,6 +13,7 @@ from raftpay.errors import RaftpayError
 from raftpay.futures import wait_on
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.files import SECRET_NAME
+from raftpay.paths import exists
 from raftpay.relay.endpoints import Endpoints, Webhook
 from raftpay.relay.relay import Relay
 from raftpay.relay.webhook import check_url
@@ -27,7 +28,7 @@ _STOP_S: Final = 1.0
 def webhook_secret(directory: Path) -> str:
     """Return the secret of a local cluster's webhooks. It is made on first use, and then kept."""
     path = directory / SECRET_NAME
-    if not path.exists():
+    if not exists(path):
         with open(open_or_create(path, os.O_WRONLY, 0o600), "w") as file:
             file.write(f"whsec_{base64.b64encode(secrets.token_bytes(32)).decode()}\n")
     return path.read_text().strip()

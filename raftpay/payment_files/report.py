@@ -20,6 +20,7 @@ from typing import Final, TextIO
 from raftpay.atomic_file import replace_atomically
 from raftpay.errors import ConfigError
 from raftpay.ledger import CreateTransferResult
+from raftpay.paths import exists, is_file
 from raftpay.payment_files import csv_writer
 from raftpay.payment_files.lines import Rejection
 
@@ -44,7 +45,7 @@ class RejectionReport:
             raise ConfigError(f"the report {path} cannot be written in that folder: name another with --report")
         for report_file in (self.path, self.partial_path):
             # The new report will replace this path, which must not happen to a link or to a device like /dev/null.
-            if report_file.is_symlink() or (report_file.exists() and not report_file.is_file()):
+            if report_file.is_symlink() or (exists(report_file) and not is_file(report_file)):
                 raise ConfigError(f"the report {report_file} is not a regular file: name another with --report")
             self._read_earlier(report_file)
         # The partial file and then the private copy, once there is a rejection.
@@ -150,7 +151,7 @@ class RejectionReport:
 
 def _cut_torn_line(path: Path) -> None:
     """Remove an incomplete last line, which a killed command may have left, so that new lines can be appended."""
-    if not path.exists():
+    if not exists(path):
         return
     with path.open("r+b") as file:
         size = file.seek(0, os.SEEK_END)

@@ -26,6 +26,7 @@ from raftpay.addresses import split_address
 from raftpay.client import AsyncClient
 from raftpay.errors import ConfigError
 from raftpay.log import log_line
+from raftpay.paths import exists
 from raftpay.relay.cursor_file import save_cursor, saved_cursor
 from raftpay.relay.delivery import Sender
 from raftpay.relay.endpoints import Endpoints, Webhook
@@ -139,7 +140,7 @@ def _lock_positions(positions: Path) -> Iterator[str]:
             raise ConfigError(f"another relay uses {positions}. Give each relay a folder of its own") from error
         except OSError as error:
             raise ConfigError(f"positions: {positions} cannot be written: {error.strerror}") from error
-        if not (path := positions / "id").exists():
+        if not exists(path := positions / "id"):
             save_cursor(path, secrets.token_hex(8))
         # The name includes the file's inode, so that a copy of the folder counts as a different relay.
         id_ = blake2b(f"{saved_cursor(path)} {path.stat().st_ino}".encode(), digest_size=6).hexdigest()

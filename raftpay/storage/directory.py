@@ -31,6 +31,7 @@ from typing import Final
 from crc32c import crc32c
 
 from raftpay.errors import CorruptionError, DataDirectoryError, FormatVersionError
+from raftpay.paths import is_dir
 from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.atomic_files import read_whole, save_durably, temporary_name
 from raftpay.storage.disk import RealDisk, storage_error
@@ -124,7 +125,7 @@ def read_identity(path: Path) -> tuple[str, str]:
     Raises DataDirectoryError if the path is not a data directory. May also raise CorruptionError or FormatVersionError.
     """
     disk = RealDisk(path)
-    if not path.is_dir() or not disk.exists(IDENTITY_NAME):
+    if not disk.exists(IDENTITY_NAME):
         raise DataDirectoryError(f"{path} has no file {IDENTITY_NAME!r}: it is not a node's data directory")
     return _decode_identity(path, read_whole(disk, IDENTITY_NAME))
 
@@ -157,7 +158,7 @@ def _create_folder(path: Path) -> None:
             RealDisk(folder.parent).fsync_folder()
     except OSError as error:
         raise storage_error(error, f"making the data directory {path}") from error
-    if not path.is_dir():
+    if not is_dir(path):
         raise DataDirectoryError(f"{path} is not a folder. Correct `data` in the cluster file")
 
 

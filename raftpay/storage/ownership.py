@@ -9,6 +9,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from raftpay.paths import exists
+
 
 def inherit_owner(created: int | Path, folder: Path) -> None:
     """When running as root, give a new file or folder (a descriptor or a path) to the owner of `folder`."""
@@ -48,7 +50,7 @@ def open_or_create(path: Path, flags: int, mode: int = 0o600) -> int:
 def make_folders(path: Path, mode: int = 0o700) -> list[Path]:
     """Create a folder and its missing parents, each with its parent's owner. Return those created. Raises OSError."""
     created = []
-    for folder in reversed([folder for folder in (path, *path.parents) if not folder.exists()]):
+    for folder in reversed([folder for folder in (path, *path.parents) if not exists(folder)]):
         # Another process may have just created the folder.
         with suppress(FileExistsError):
             folder.mkdir(mode=mode)

@@ -112,3 +112,16 @@ def test_found_starts_no_empty_ledger_over_a_backup_and_restore_brings_the_real_
 
         assert (founded.exit_code, f"{real.bootstrap_id:x}" in founded.stderr) == (ExitCode.REFUSED, True)
         assert json.loads(run(cluster, f"restore --from {url} --json").stdout)["transfers"] == 1
+
+
+@pytest.mark.usefixtures("processes")
+def test_a_key_whose_link_leads_nowhere_gives_no_backup_without_encryption(tmp_path):
+    target = tmp_path / "backup"
+    target.mkdir()
+    with LocalCluster(tmp_path / "site", nodes=1) as cluster:
+        cluster.config_path.with_name("backup.key").symlink_to("unmounted/backup.key")
+
+        done = run(cluster, f"backup now --to {target.as_uri()}")
+
+    assert (done.exit_code, "backup.key" in done.stderr) == (ExitCode.USAGE, True), done.output
+    assert list(target.iterdir()) == []

@@ -17,6 +17,7 @@ from raftpay.health.conditions import START_NODES
 from raftpay.health.election_advice import FIRST_START
 from raftpay.health.findings import Finding
 from raftpay.local.control import ControlRequest, send
+from raftpay.paths import exists
 from raftpay_cli.settings import CliSettings
 
 # Advice that applies only to a local cluster is a sentence of its own, which begins with these words.
@@ -30,7 +31,7 @@ def with_fitting_advice(settings: CliSettings, findings: list[Finding]) -> list[
         return findings
     path = settings.config_path()
     # `raftpay up` writes its gateway's URL into a file beside the cluster file, which shows that it has run there.
-    is_made_by_up = path.name == CONFIG_NAME and (path.parent / GATEWAY_URL_NAME).exists()
+    is_made_by_up = path.name == CONFIG_NAME and exists(path.parent / GATEWAY_URL_NAME)
     if not is_made_by_up:
         return _without_local_advice(findings)
     is_default = settings.config is None and path.parent.name == DATA_DEFAULT

@@ -16,6 +16,7 @@ from pathlib import Path
 from raftpay.config import ClusterConfig
 from raftpay.errors import DataDirectoryError
 from raftpay.failover.quorum_loss import RecoveryPlan
+from raftpay.paths import exists
 from raftpay.storage.directory import read_identity
 
 
@@ -73,10 +74,10 @@ def _plan_options(plan: RecoveryPlan, config: ClusterConfig, identity: Path | No
 
 def _unused_path(path: Path) -> Path:
     """Return the path, or if it exists, the first free one with "-2", "-3" and so on after its stem."""
-    if not path.exists():
+    if not exists(path):
         return path
     numbered = (path.with_stem(f"{path.stem}-{number}") for number in count(2))
-    return next(candidate for candidate in numbered if not candidate.exists())
+    return next(candidate for candidate in numbered if not exists(candidate))
 
 
 def _display_path(path: Path) -> str:

@@ -10,6 +10,7 @@ from raftpay.admin.cluster_files import backup_folder
 from raftpay.atomic_file import rewrite
 from raftpay.config import ClusterConfig
 from raftpay.errors import ConfigError
+from raftpay.paths import is_file
 
 FOLDER_NAME: Final = "kubernetes"
 ZONE_LABEL: Final = "topology.kubernetes.io/zone"
@@ -100,7 +101,7 @@ class KubernetesSite(msgspec.Struct, frozen=True, kw_only=True):
 def try_load_site(folder: Path) -> KubernetesSite | None:
     """Return the settings of the deployment in this folder, or None if not on Kubernetes. Raises ConfigError."""
     path = folder / FOLDER_NAME / _FILE_NAME
-    if not path.is_file():
+    if not is_file(path):
         return None
     try:
         site = msgspec.json.decode(path.read_text(encoding="utf-8-sig"), type=KubernetesSite)

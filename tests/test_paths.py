@@ -1,0 +1,84 @@
+"""A path that cannot be examined is an error, and never counts as absent.
+
+A link to itself stands for a closed folder or a failing mount, because root cannot follow it either.
+"""
+
+import os
+
+import pytest
+
+from raftpay import paths
+from raftpay.admin.deep_check import check_deeply
+from raftpay.backup.stores.store import FolderStore
+from raftpay.config import TlsConfig
+from raftpay.environment import default_config_path
+from raftpay.errors import ConfigError, StorageError
+from raftpay.storage.directory import read_identity
+
+
+def unreachable(path):
+    path.symlink_to(path.name)
+    return path
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("file", (True, True, False)),
+        ("link", (True, True, False)),
+        (".", (True, False, True)),
+        ("missing", (False, False, False)),
+        ("file/below", (False, False, False)),
+    ],
+)
+def test_what_is_at_a_path_is_told_apart(tmp_path, name, expected):
+    (tmp_path / "file").touch()
+    (tmp_path / "link").symlink_to("file")
+    path = tmp_path / name
+
+    assert (paths.exists(path), paths.is_file(path), paths.is_dir(path)) == expected
+
+
+def test_no_other_cluster_takes_the_place_of_a_cluster_file(tmp_path, monkeypatch):
+    unreachable(tmp_path / "cluster.toml")
+    (tmp_path / "raftpay-data").mkdir()
+    (tmp_path / "raftpay-data/cluster.toml").touch()
+    monkeypatch.chdir(tmp_path)
+
+    with pytest.raises(ConfigError, match="none can be looked for here"):
+        default_config_path("name one")
+
+
+def test_no_certificate_of_a_node_takes_the_place_of_a_clients(tmp_path):
+    own = unreachable(tmp_path / "client-shop.crt")
+    (tmp_path / "node-n1.crt").touch()
+
+    assert TlsConfig(tmp_path, "shop").of_client() == own
+
+
+def test_nobody_is_advised_to_create_a_backup_target(tmp_path):
+    with pytest.raises(StorageError, match="looking for backups"):
+        FolderStore(unreachable(tmp_path / "backup")).check()
+
+
+def test_a_folder_is_not_said_to_be_no_data_directory(tmp_path):
+    with pytest.raises(StorageError, match="looking for identity"):
+        read_identity(unreachable(tmp_path / "n1"))
+
+
+def test_a_deep_check_does_not_skip_a_data_directory(tmp_path):
+    check = check_deeply({"n1": unreachable(tmp_path / "n1"), "n2": tmp_path / "n2"}, told=lambda _: None)
+
+    assert [(archive.node, bool(archive.problems)) for archive in check.archives] == [("n1", True)]
+
+
+def test_a_deep_check_does_not_take_missing_rights_for_damage(tmp_path):
+    (tmp_path / "n1").mkdir(mode=0)
+    user = os.geteuid()
+    os.seteuid(user or 65534)
+    try:
+        with pytest.raises(ConfigError, match="Run this as the node's user"):
+            check_deeply({"n1": tmp_path / "n1"}, told=lambda _: None)
+    finally:
+        os.seteuid(user)
+        (tmp_path / "n1").rmdir()
