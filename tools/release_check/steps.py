@@ -141,5 +141,5 @@ ROWS = [
     Row("sanitizers", ("sanitize",), "{tests:,} tests, {transfers:,} transfers"),
     Row("payment files", ("judge",), "{stories:,} stories"),
     Row("other versions", ("versions",), "{tests:,} tests with the lowest and newest dependencies"),
-    Row("packages", ("dist",), "{wheels} wheels"),
+    Row("packages", ("dist",), "the sdist and {wheels} wheel"),
 ]

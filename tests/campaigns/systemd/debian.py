@@ -76,7 +76,7 @@ def python() -> Path:
 
     def fill(folder: Path) -> None:
         run(sys.executable, "-m", "tests.programs", "--final-path", PYTHON_HOME, folder, *packages, cwd=ROOT)
-        # It comes with CAs of its own, and must trust the host's.
+        # As in the deploy guide, it must trust the host's CAs instead of its own.
         run("ln", "-sf", "/etc/ssl/certs/ca-certificates.crt", folder / "ssl/cert.pem")
 
     return cached("python", f"{PYTHON_HOME} {packages}", fill)

@@ -151,7 +151,8 @@ class Story:
         assert "Failed to find executable" in host.fail(guide.set_up_verify_host(wheel.name))
         host.offer_python()
         # Its last command waits for the first test, and fails with it.
-        host.sudo(guide.set_up_verify_host(wheel.name))
+        for _ in range(2):
+            host.sudo(guide.set_up_verify_host(wheel.name))
         print(host.sudo("journalctl --unit raftpay-verify"))
         assert host.sudo("systemctl is-active raftpay-verify.timer") == "active"
 
