@@ -36,10 +36,16 @@ soak: .venv .venv/test ## Run the simulator and the ledger's model with fresh se
 	$(BIN)/raftpay sim --for $(SOAK_SECONDS) --fleet
 	RAFTPAY_LEDGER_EXAMPLES=$(SOAK_SECONDS) $(BIN)/python -m pytest $(SPREAD) tests/ledger/test_ledger_against_model.py
 
-# What unauthenticated clients may send, guided by the branches that it reaches. The first run fetches atheris; ten million inputs take ten minutes of CPU.
-fuzz: .venv .venv/test ## Fuzz what unauthenticated clients can send
-	test -d .venv/fuzz || $(INSTALL) --target .venv/fuzz 'atheris>=3,<4'
-	PYTHONPATH=.venv/fuzz $(BIN)/python -m tests.campaigns.fuzz --inputs $(INPUTS)
+# atheris has no build for Python 3.15 yet, so the fuzzer alone runs on a 3.14 from conda-forge.
+.venv-fuzz/installed: .venv/dev
+	$(BIN)/python -m tests.programs $(@D) 'python 3.14.*' 'python_abi 3.14.* *_cp314' pip
+	$(@D)/bin/python $(PIP_INSTALL) --require-hashes -r requirements/run.lock
+	$(@D)/bin/python $(PIP_INSTALL) 'atheris>=3.1,<4'
+	touch $@
+
+# What unauthenticated clients may send, guided by the branches that it reaches. Ten million inputs take ten minutes of CPU.
+fuzz: .venv-fuzz/installed ## Fuzz what unauthenticated clients can send
+	RAFTPAY_PURE=1 .venv-fuzz/bin/python -m tests.campaigns.fuzz --inputs $(INPUTS)
 
 # The gateway's parser against h11, its API against the OpenAPI document as each role, then its payers while leaders and gateways are killed.
 fuzz-http: .venv .venv/dev ## Fuzz the gateway's parser and API
