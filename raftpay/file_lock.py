@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Final
 
 from raftpay.errors import ConfigError, NotCommitted
-from raftpay.paths import is_dir
 
 _PAUSE_S: Final = 0.05
 
@@ -26,7 +25,8 @@ def locked(path: Path, *, wait_s: float) -> Iterator[None]:
     target = Path(os.path.realpath(path))
     # Lock a hidden file, not `path` itself. An atomic write would replace a locked file, and so drop the lock. And
     # raftpay.sh, the operator's script for Kubernetes, already holds a lock on its folder when it runs a command.
-    lock_path = target / ".raftpay.lock" if is_dir(target) else target.with_name(f".raftpay-{target.name}.lock")
+    is_folder = os.path.isdir(target)  # If the path cannot be reached, opening the lock reports that.
+    lock_path = target / ".raftpay.lock" if is_folder else target.with_name(f".raftpay-{target.name}.lock")
     deadline_s = time.monotonic() + wait_s
     with ExitStack() as held:
         try:

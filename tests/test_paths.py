@@ -13,6 +13,7 @@ from raftpay.backup.stores.store import FolderStore
 from raftpay.config import TlsConfig
 from raftpay.environment import default_config_path
 from raftpay.errors import ConfigError, StorageError
+from raftpay.file_lock import locked
 from raftpay.storage.directory import read_identity
 
 
@@ -82,3 +83,10 @@ def test_a_deep_check_does_not_take_missing_rights_for_damage(tmp_path):
     finally:
         os.seteuid(user)
         (tmp_path / "n1").rmdir()
+
+
+def test_a_lock_that_cannot_be_reached_is_explained(tmp_path):
+    path = unreachable(tmp_path / "folder") / "cursor"
+
+    with pytest.raises(ConfigError, match="lock"), locked(path, wait_s=0):
+        pass
