@@ -4,22 +4,51 @@ A link to itself stands for a closed folder or a failing mount, because root can
 """
 
 import os
+import shutil
+from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
 from raftpay import paths
+from raftpay.admin.cluster_files import read_primary_settings
 from raftpay.admin.deep_check import check_deeply
 from raftpay.backup.stores.store import FolderStore
-from raftpay.config import TlsConfig
+from raftpay.config import TlsConfig, load
 from raftpay.environment import default_config_path
 from raftpay.errors import ConfigError, StorageError
 from raftpay.file_lock import locked
 from raftpay.storage.directory import read_identity
+from raftpay_cli.exits import ExitCode
+from tests.cli.command_tree import raftpay
 
 
 def unreachable(path):
     path.symlink_to(path.name)
     return path
+
+
+@contextmanager
+def closed(folder):
+    """Take away all rights to the folder, also those of root."""
+    user, mode = os.geteuid(), folder.stat().st_mode
+    folder.chmod(0)
+    os.seteuid(user or 65534)
+    try:
+        yield
+    finally:
+        os.seteuid(user)
+        folder.chmod(mode)
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    """The folder of a new deployment, as the current one."""
+    nodes = [f"--node=n{number}=127.0.0.{number}" for number in (1, 2, 3)]
+    made = raftpay("init", "--cluster=pay", *nodes, f"--folder={tmp_path}/pay", "--backup=file:///mnt/backup")
+    assert made.exit_code == ExitCode.OK, made.output
+    monkeypatch.chdir(tmp_path / "pay")
+    return Path()
 
 
 @pytest.mark.parametrize(
@@ -74,15 +103,39 @@ def test_a_deep_check_does_not_skip_a_data_directory(tmp_path):
 
 
 def test_a_deep_check_does_not_take_missing_rights_for_damage(tmp_path):
-    (tmp_path / "n1").mkdir(mode=0)
-    user = os.geteuid()
-    os.seteuid(user or 65534)
-    try:
-        with pytest.raises(ConfigError, match="Run this as the node's user"):
-            check_deeply({"n1": tmp_path / "n1"}, told=lambda _: None)
-    finally:
-        os.seteuid(user)
-        (tmp_path / "n1").rmdir()
+    (tmp_path / "n1").mkdir()
+
+    with closed(tmp_path / "n1"), pytest.raises(ConfigError, match="Run this as the node's user"):
+        check_deeply({"n1": tmp_path / "n1"}, told=lambda _: None)
+
+
+def test_certificates_that_cannot_be_listed_are_not_shown_as_none(site):
+    shutil.rmtree("tls")
+    assert raftpay("cert", "show", "--json").stdout.strip() == "[]"
+    unreachable(site / "tls")
+
+    shown = raftpay("cert", "show", "--json")
+
+    assert (shown.exit_code, shown.stdout) == (ExitCode.USAGE, ""), shown.output
+    assert "tls cannot be read" in shown.stderr
+
+
+def test_no_standby_is_made_without_the_roles_of_the_clients(site):
+    unreachable(site / "tls/roles")
+
+    with pytest.raises(ConfigError, match="roles cannot be read"):
+        read_primary_settings(load(site / "cluster.toml"), site / "backup.identity")
+
+
+def test_missing_rights_are_not_called_a_bug(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    raftpay("down")  # The other user may not be able to import the command.
+
+    with closed(tmp_path):
+        refused = raftpay("down")
+
+    assert refused.exit_code == ExitCode.OUTCOME_UNKNOWN
+    assert refused.stderr.startswith("Error: raftpay-data: Permission denied. Run this as"), refused.stderr
 
 
 def test_a_lock_that_cannot_be_reached_is_explained(tmp_path):

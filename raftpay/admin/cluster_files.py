@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 from raftpay.addresses import is_loopback, split_address
-from raftpay.admin.certificates import make_authorities, make_client_certificate, make_node_certificate
+from raftpay.admin.certificates import list_files, make_authorities, make_client_certificate, make_node_certificate
 from raftpay.atomic_file import rewrite
 from raftpay.backup.keys import BackupKeys, make_key_files
 from raftpay.config import ClusterConfig, NodeConfig, check_store_url, check_zones, name_complaint, parse
@@ -133,7 +133,7 @@ def _certificates(primary: ClusterConfig) -> dict[str, Path]:
             "cluster file in the folder that `raftpay init` made, not a host's copy"
         )
     # Copy the role files too. Without its recorded role, a client's renewed certificate would get every right.
-    return {str(path.relative_to(folder)): path for path in (*paths, *folder.glob("roles/*"))}
+    return {str(path.relative_to(folder)): path for path in (*paths, *list_files(folder / "roles", "*"))}
 
 
 def make_cluster(
