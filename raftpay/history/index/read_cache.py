@@ -65,7 +65,7 @@ class Misses:
     def add(self, error: WouldWaitError) -> None:
         """Note the misses of a read. Abort the attempt if they are enough, or if waiting for them would not help."""
         if not error.misses:
-            raise error
+            raise WouldWaitError  # Not `error` itself, which would be in a reference cycle with this frame.
         self._misses += [miss for miss in error.misses if miss not in self._misses]
         if len(self._misses) >= self._count_max:
             self.check()

@@ -29,6 +29,7 @@ from raftpay.native import page_cache
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.disk import RealDisk, RealFile
 from raftpay_lab.sim.world.disk import PowerLossError, SimDisk, SimFile
+from tests.garbage import no_cycles
 from tests.history.histories import PLAIN, HistoryMaker, run
 from tests.history.side_by_side import EagerArchive, SideBySide, check_ids, check_rows
 
@@ -416,3 +417,10 @@ def test_a_damaged_file_is_not_taken_for_a_missing_key(tmp_path, damage, is_sift
 
     with closing(reader(disk, "index/0", head)) as damaged, pytest.raises(PageDamagedError):
         ordinals(damaged, hashes, is_sifted=is_sifted)
+
+
+def test_an_attempt_that_needs_a_thread_leaves_no_cycle():
+    cache = ReadCache()
+
+    with no_cycles():
+        assert cache.try_at_once(lambda: cache.each(lambda _: cache.before_waiting(), [1])) is None
