@@ -202,7 +202,7 @@ def test_a_name_that_the_locale_reads_differently_is_refused(
     monkeypatch.setenv("PYTHONUTF8", utf8_mode)
 
     assert run(["pay", str(payments(tmp_path)), "--run", name, "--check"]) == code
-    assert ("PYTHONUTF8=0" in capsys.readouterr().err) == bool(code)
+    assert re.findall("PYTHONUTF8=(.)", capsys.readouterr().err) == (["0", "1"] if code else [])
 
 
 def test_a_check_needs_no_cluster_and_lists_what_is_malformed(
