@@ -23,5 +23,5 @@ def is_dir(path: Path) -> bool:
 def _try_mode(path: Path) -> int | None:
     try:
         return path.stat().st_mode
-    except FileNotFoundError, NotADirectoryError:
+    except FileNotFoundError, NotADirectoryError, ValueError:  # The last is for a NUL, which no name can have.
         return None

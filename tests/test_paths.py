@@ -57,6 +57,7 @@ def site(tmp_path, monkeypatch):
         ("file", (True, True, False)),
         ("link", (True, True, False)),
         (".", (True, False, True)),
+        ("nul\0", (False, False, False)),
         ("missing", (False, False, False)),
         ("file/below", (False, False, False)),
     ],
@@ -135,7 +136,14 @@ def test_missing_rights_are_not_called_a_bug(tmp_path, monkeypatch):
         refused = raftpay("down")
 
     assert refused.exit_code == ExitCode.OUTCOME_UNKNOWN
-    assert refused.stderr.startswith("Error: raftpay-data: Permission denied. Run this as"), refused.stderr
+    assert refused.stderr.startswith("Error: raftpay-data: Permission denied. Check"), refused.stderr
+
+
+def test_a_link_to_itself_is_not_called_a_bug(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    unreachable(tmp_path / "raftpay-data")
+
+    assert raftpay("down").stderr.startswith("Error: raftpay-data: Too many levels of symbolic links. Check")
 
 
 def test_a_lock_that_cannot_be_reached_is_explained(tmp_path):

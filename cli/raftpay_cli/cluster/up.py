@@ -29,7 +29,6 @@ from raftpay.local.control import ControlRequest, send
 from raftpay.local.files import SECRET_NAME
 from raftpay.local.supervisor import Supervisor, SupervisorExit
 from raftpay.log import LineFormatter
-from raftpay.paths import is_file
 from raftpay_cli.cluster.zone_options import warn_of_zones, zone_options
 from raftpay_cli.command import CliCommand, data_option, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -174,7 +173,7 @@ def _check_not_running(directory: Path) -> None:
 
 def _is_found_by_default(directory: Path) -> bool:
     """Return whether all commands reach the cluster in this directory without an option or a variable."""
-    is_overridden = is_file(Path(CONFIG_NAME)) or path_in_variable("RAFTPAY_CONFIG") is not None
+    is_overridden = os.path.isfile(CONFIG_NAME) or path_in_variable("RAFTPAY_CONFIG") is not None
     return directory.absolute() == Path(DATA_DEFAULT).absolute() and not is_overridden
 
 
@@ -233,7 +232,8 @@ def _show_ready(
 def _next_steps(directory: Path, *, ending: str) -> str:
     """Return commands for the user to try on the new cluster, followed by the line `ending`."""
     lines = []
-    if is_file(Path(CONFIG_NAME)) and not Path(CONFIG_NAME).samefile(directory / CONFIG_NAME):
+    # This is only advice, so a current folder that cannot be read must not stop the cluster.
+    if os.path.isfile(CONFIG_NAME) and not Path(CONFIG_NAME).samefile(directory / CONFIG_NAME):
         lines.append(
             f"This is not the cluster of ./{CONFIG_NAME}, which commands in this folder use unless RAFTPAY_CONFIG is "
             f"set. To start that one for the first time, run `raftpay up --config {CONFIG_NAME} --found`. If it has "

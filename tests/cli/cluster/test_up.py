@@ -221,6 +221,18 @@ def test_a_detached_cluster_is_stopped_by_down(monkeypatch: pytest.MonkeyPatch) 
     assert raftpay("down").returncode == ExitCode.NODE_FAILED
 
 
+def test_a_cluster_elsewhere_starts_even_if_the_current_folder_cannot_be_examined():
+    prepare("elsewhere")
+    Path("cluster.toml").symlink_to("cluster.toml")
+
+    try:
+        started = raftpay("up", "--data", "elsewhere", "--detach")
+    finally:
+        raftpay("down", "--data", "elsewhere")
+
+    assert started.returncode == ExitCode.OK, started.stderr
+
+
 def test_a_detached_start_that_fails_says_why() -> None:
     address = prepare().address("n1")
     with socket.create_server(("127.0.0.1", int(address.rpartition(":")[2]))):
