@@ -64,6 +64,17 @@ def test_pauses_are_short_for_as_long_as_an_election_takes_and_longer_in_an_outa
     assert 0.1 < min(later) < max(later) <= 0.3
 
 
+def test_a_new_token_sends_a_request_again_only_if_somebody_waits_for_it():
+    awaited, abandoned = two_seekers()
+    for retry_state in (awaited, abandoned):
+        retry_state.resume()
+        retry_state.record_sent()
+    abandoned.try_abandon()
+
+    assert isinstance(awaited.handle_error_reply(retries.TOKEN_REPLACED), Retry)
+    assert isinstance(abandoned.handle_error_reply(retries.TOKEN_REPLACED), retries.GiveUp)
+
+
 def test_an_error_quotes_the_living_node_and_counts_the_dead_ones() -> None:
     addresses = [f"127.0.0.1:{port}" for port in (7201, 7202, 7203)]
     retry_state = RetryState("create_transfers", RetryKind.IDEMPOTENT, Router(addresses, Random(1)), Destination.LEADER)

@@ -14,6 +14,7 @@ from raftpay.history.missing import MARKER, is_partial
 from raftpay.history.queries import SealedFiles
 from raftpay.history.summaries import decode_summary, decode_summary_file, encode_summary_file
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger, Transfer, TransferFlag
+from raftpay.ledger.sealed_history import RowQuery
 from raftpay.ledger.slices import HistoryWait, run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.storage.atomic_files import read_whole, save_durably
@@ -209,6 +210,17 @@ def test_a_missing_segment_is_neither_empty_nor_corrupt():
     assert run_slices(SealedFiles(archive).find(["no segment has an id that is as long as this one is"])) == {}
 
 
+def test_a_search_fetches_the_missing_segments_instead_of_finding_nothing():
+    source = complete()
+    currencies = ["EUR"] * 100
+    rows = run_slices(SealedFiles(source).rows(RowQuery(0, source.sealed.end, 1000), currencies))
+    query = RowQuery(0, source.sealed.end, 1000, reference=next(row.reference for row in rows if row.reference))
+
+    found = run_slices(SealedFiles(partial_of(source)).rows(query, currencies))
+
+    assert found == [row for row in rows if row.reference == query.reference]
+
+
 @pytest.mark.parametrize("seed", range(2))
 def test_segments_that_arrive_in_any_order_among_seals_and_restarts_give_the_same_archive(seed):
     source, dice = complete(ROWS[:7]), Random(seed)
@@ -317,6 +329,28 @@ def test_a_start_refuses_any_damage_to_what_describes_the_missing_segments():
                 opened(disk)
             disk.flip_bit(name, offset, 1)
     assert len(opened(disk).sealed.missing) == len(ROWS)
+
+
+def test_a_damaged_summary_of_a_snapshot_is_refused_and_removed():
+    source, archive = complete(), opened(SimDisk())
+    copy_summaries(source, archive.disk)
+    name = next(file.name for file in source.summarised_files if file.name.endswith(".summary"))
+    archive.disk.flip_bit(name, 40, 1)
+
+    with pytest.raises(CorruptionError, match=name):
+        run(archive.take_summaries(source.summarised_files))
+    assert (archive.segments, archive.disk.exists(name)) == (0, False)
+
+
+def test_a_damaged_replacement_is_refused_and_removed():
+    archive = complete(ROWS[:1])
+    name = archive.sealed.headers[0].files[0].name
+    intact = read_whole(archive.disk, name)
+    save_durably(archive.disk, "copy", intact[:-20])
+
+    with pytest.raises(CorruptionError):
+        run(archive.replace(name, "copy"))
+    assert (read_whole(archive.disk, name), archive.disk.exists("copy")) == (intact, False)
 
 
 def test_the_summaries_of_another_history_are_refused():

@@ -16,6 +16,7 @@ from raftpay.storage.disk import RealDisk
 from raftpay.storage.journal import Entry, Journal
 from raftpay.storage.journal_format import cluster_hash, encode_record
 from raftpay.storage.journal_salvage import EntryId, Gap, SalvagedJournal
+from raftpay.storage.segment import RESET_NAME
 from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
 from tests.storage.damage import FIRST, RECORD, forget_hint, overwrite, segments_of
 from tests.storage.journal_model import TINY
@@ -369,6 +370,13 @@ def test_a_journal_that_has_lost_the_segment_of_an_interrupted_truncation_is_not
     disk.lose(SEGMENT)
 
     assert not salvaged(disk).is_usable
+
+
+def test_a_journal_with_an_unfinished_reset_is_not_salvaged():
+    disk = disk_with(log_of(TERMS))
+    disk.put_files({RESET_NAME: b"what a reset has written"})
+
+    assert not SalvagedJournal(disk, cluster_hash(TINY.cluster_id)).is_usable
 
 
 def test_a_damaged_header_of_a_segment_needs_no_peer() -> None:
