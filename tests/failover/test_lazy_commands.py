@@ -46,7 +46,9 @@ def with_a_sealed_segment(folder: Path, url: str) -> Iterator[LocalCluster]:
                 assert client.create_transfers([payment(number) for number in range(first, first + BATCH)]).are_ok
 
             def is_backed_up() -> bool:
-                client.create_transfers([payment(number) for number in range(TRANSFERS - BATCH, TRANSFERS)])
+                # The backup's next snapshot takes about 20 batches of log. A repeat costs far less than a dry run.
+                for _ in range(10):
+                    client.create_transfers([payment(number) for number in range(TRANSFERS - BATCH, TRANSFERS)])
                 run(old, f"backup now --to {url}")
                 found = run(old, f"restore --from {url} --identity {folder}/identity --lazy --dry-run --json")
                 return json.loads(found)["missing_segments"] == 1
