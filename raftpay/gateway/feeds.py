@@ -2,7 +2,8 @@
 
 One task follows the stream, and caches its latest pages as JSON. A reader whose cursor is in the cache is served from
 there. A reader that is further behind reads from the nodes until it has caught up, and shares those pages with readers
-at the same cursor. Nothing is queued per reader, so a slow reader uses no memory and delays nobody.
+at the same cursor. A reader that is a little ahead, as new readers are after an election, lets the task catch up with
+it. Nothing is queued per reader, so a slow reader uses no memory and delays nobody.
 
 api/changes.py serves server-sent events from here. A *cursor* is a position in the stream, and a reader asks for the
 events after it. `rewinds` is the reader's declaration that it can undo events that a restore has lost. It changes the
@@ -18,8 +19,10 @@ from typing import Final
 
 from raftpay.app.view_cache import ChangeEncoder
 from raftpay.client import AsyncClient
+from raftpay.client.changes import PAGE_EVENTS
 from raftpay.errors import ClientError, CursorLost, NotCommitted, detached
 from raftpay.ledger import Change, ChangePage, Loss
+from raftpay.ledger.change_feed import order_of
 
 # Each feed caches this many bytes of the latest events, and this many pages for readers that are further behind.
 KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -27,6 +30,8 @@ OLDER_PAGES_MAX: Final = 16
 # Such an older page is dropped after this long. Readers that catch up together ask for it at about the same time, so
 # keeping it longer would only take up memory.
 OLDER_PAGE_AGE_S_MAX: Final = 10.0
+# A reader waits for a feed that is behind it by at most this many events. A longer backlog would delay it too much.
+AHEAD_EVENTS_MAX: Final = 20 * PAGE_EVENTS
 # Each reader gets a page, possibly empty, at least this often. A revoked token is noticed within the same time.
 HEARTBEAT_S: Final = 2.0
 # A feed ends when nobody has read from it for this long.
@@ -40,6 +45,7 @@ class EncodedPage:
     changes: Sequence[Change]
     bodies: Sequence[bytes]
     cursor: str
+    # Whether the reader should wait for the feed's next poll before it reads on.
     is_end: bool
     losses: Sequence[Loss] = ()
     is_copy: bool = False
@@ -58,7 +64,7 @@ class _Feed:
         # The cursors and the size in bytes of each cached page, oldest first, for eviction.
         self._pages: deque[tuple[list[str], int]] = deque()
         self._kept_bytes = 0
-        # The fetches of pages that are older than the cache, by cursor.
+        # The fetches of pages that are not in the cache, by cursor.
         self._older: dict[str, asyncio.Task[EncodedPage]] = {}
         # The cursor of each such fetch that has finished, with the time at which it did, oldest first.
         self._older_kept: deque[tuple[str, float]] = deque()
@@ -137,11 +143,14 @@ class _Feed:
             return replace(events, changes=events.changes[offset:], bodies=events.bodies[offset:], is_end=False)
         task = self._older.get(after)
         if task is None:
-            task = self._older[after] = self._loop.create_task(self._read_older(after))
+            task = self._older[after] = self._loop.create_task(self._read_uncached(after))
             task.add_done_callback(lambda _: self._keep_or_drop_older(after))
         return await asyncio.shield(task)
 
-    async def _read_older(self, after: str) -> EncodedPage:
+    async def _read_uncached(self, after: str) -> EncodedPage:
+        if 0 < order_of(after) - order_of(self._end_page.cursor) <= AHEAD_EVENTS_MAX:
+            # The feed is about to fetch these events for all readers. But only a node can tell if the cursor is valid.
+            return replace(await self._encode_page(await self._fetch_page(after, limit=1)), is_end=True)
         return await self._encode_page(await self._fetch_page(after))
 
     def _keep_or_drop_older(self, after: str) -> None:

@@ -3,11 +3,14 @@
 import asyncio
 import json
 
-from raftpay import Account, AsyncClient, Transfer
+import pytest
+
+from raftpay import Account, AsyncClient, CursorLost, Transfer
 from raftpay.client.changes import PAGE_EVENTS
 from raftpay.client.connections.connection import Connection
 from raftpay.gateway import feeds
 from raftpay.gateway.feeds import Feeds
+from raftpay.ledger.change_feed import lineage_of, order_of, try_position
 from tests.conftest import own_cluster
 
 cluster = own_cluster
@@ -65,3 +68,72 @@ async def test_a_page_for_a_reader_that_was_behind_is_not_kept_for_long(cluster,
         await shared.close()
 
     assert (kept_at_first, len(feed._older)) == (1, 0)
+
+
+class StalledClient(AsyncClient):
+    """Holds back a feed's long polls, as a hung node does, and counts the events that it gets from the nodes."""
+
+    def __init__(self, addresses):
+        super().__init__(addresses)
+        self.may_poll = asyncio.Event()
+        self.event_count = 0
+
+    async def changes_page(self, after, **options):
+        if options.get("wait_s"):
+            await self.may_poll.wait()
+        page = await super().changes_page(after, **options)
+        self.event_count += len(page.items)
+        return page
+
+
+@pytest.fixture
+async def stalled(cluster):
+    shared = Feeds()
+    async with StalledClient(cluster.addresses) as client:
+        await client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
+        # The first reader starts the feed.
+        await read(shared, client, (await client.changes_page("end")).cursor, 0)
+        yield shared, client
+        await shared.close()
+
+
+async def pay(client, name, count):
+    """Make so many transfers, and return the cursor that follows them."""
+    await client.create_transfers([Transfer(f"{name}-{n}", "a", "b", 1) for n in range(count)])
+    return (await client.changes_page("end")).cursor
+
+
+async def test_readers_that_join_ahead_of_a_stalled_feed_share_its_pages(stalled):
+    shared, client = stalled
+    rounds, each = 20, 150
+    cursors = [await pay(client, number, each) for number in range(rounds)]
+    last = order_of(await pay(client, "last", each))
+    wanted = [list(range(order_of(cursor) + 1, last + 1)) for cursor in cursors]
+
+    joining = zip(cursors, wanted, strict=True)
+    readers = [asyncio.create_task(read(shared, client, cursor, len(own))) for cursor, own in joining]
+    while client.event_count < rounds:
+        await asyncio.sleep(0.01)
+    client.may_poll.set()
+
+    assert await asyncio.gather(*readers) == wanted
+    # The feed fetches each event once. A reader fetches one event for each poll that it waits for.
+    assert client.event_count < 2 * rounds * each
+
+
+async def test_a_reader_far_ahead_of_a_stalled_feed_does_not_wait_for_it(stalled, monkeypatch):
+    shared, client = stalled
+    monkeypatch.setattr(feeds, "AHEAD_EVENTS_MAX", 9)
+    cursor = await pay(client, "before", 10)
+    last = order_of(await pay(client, "after", 3))
+
+    assert await asyncio.wait_for(read(shared, client, cursor, 3), 30) == [last - 2, last - 1, last]
+
+
+async def test_a_cursor_beyond_the_ledgers_end_is_refused_without_waiting_for_the_feed(stalled):
+    shared, client = stalled
+    end = await pay(client, "only", 1)
+    row, account = try_position(end)
+
+    with pytest.raises(CursorLost):
+        await asyncio.wait_for(read(shared, client, f"{lineage_of(end)}-{row + 5}-{account}", 1), 30)
