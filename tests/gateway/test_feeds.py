@@ -77,12 +77,15 @@ class StalledClient(AsyncClient):
         super().__init__(addresses)
         self.may_poll = asyncio.Event()
         self.event_count = 0
+        self.pages_with_events = asyncio.Queue()
 
     async def changes_page(self, after, **options):
         if options.get("wait_s"):
             await self.may_poll.wait()
         page = await super().changes_page(after, **options)
         self.event_count += len(page.items)
+        if page.items:
+            self.pages_with_events.put_nowait(page)
         return page
 
 
@@ -112,8 +115,8 @@ async def test_readers_that_join_ahead_of_a_stalled_feed_share_its_pages(stalled
 
     joining = zip(cursors, wanted, strict=True)
     readers = [asyncio.create_task(read(shared, client, cursor, len(own))) for cursor, own in joining]
-    while client.event_count < rounds:
-        await asyncio.sleep(0.01)
+    for _ in readers:
+        await client.pages_with_events.get()
     client.may_poll.set()
 
     assert await asyncio.gather(*readers) == wanted
