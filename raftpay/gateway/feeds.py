@@ -49,6 +49,8 @@ class EncodedPage:
     is_end: bool
     losses: Sequence[Loss] = ()
     is_copy: bool = False
+    # Whether the page was cut short, because its reader was ahead of the feed.
+    is_ahead: bool = False
 
 
 class _Feed:
@@ -123,6 +125,10 @@ class _Feed:
             for cursor in cursors:
                 del self._cached_after[cursor]
 
+    def events_until(self, cursor: str) -> int:
+        """Return by how many events the feed is behind the cursor. The number is negative if it has passed it."""
+        return order_of(cursor) - order_of(self._end_page.cursor)
+
     async def wait_for_poll(self, cursor: str) -> None:
         """Wait for the feed's next poll of the ledger, unless it has events after `cursor` already or has ended."""
         if cursor not in self._cached_after and not self.follow_task.done():
@@ -148,9 +154,10 @@ class _Feed:
         return await asyncio.shield(task)
 
     async def _read_uncached(self, after: str) -> EncodedPage:
-        if 0 < order_of(after) - order_of(self._end_page.cursor) <= AHEAD_EVENTS_MAX:
+        if 0 < self.events_until(after) <= AHEAD_EVENTS_MAX:
             # The feed is about to fetch these events for all readers. But only a node can tell if the cursor is valid.
-            return replace(await self._encode_page(await self._fetch_page(after, limit=1)), is_end=True)
+            page = await self._encode_page(await self._fetch_page(after, limit=1))
+            return replace(page, is_end=True, is_ahead=True)
         return await self._encode_page(await self._fetch_page(after))
 
     def _keep_or_drop_older(self, after: str) -> None:
@@ -188,7 +195,8 @@ class Feeds:
             events = await feed.read(after)
             yield events
             after = events.cursor
-            if events.is_end:
+            is_overtaken = events.is_ahead and feed.events_until(after) < 0
+            if events.is_end and not is_overtaken:
                 await feed.wait_for_poll(after)
 
     def _feed(self, client: AsyncClient, *, rewinds: bool) -> _Feed:

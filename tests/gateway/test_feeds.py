@@ -140,3 +140,22 @@ async def test_a_cursor_beyond_the_ledgers_end_is_refused_without_waiting_for_th
 
     with pytest.raises(CursorLost):
         await asyncio.wait_for(read(shared, client, f"{lineage_of(end)}-{row + 5}-{account}", 1), 30)
+
+
+async def test_a_reader_that_the_feed_has_passed_meanwhile_does_not_wait_for_another_poll(stalled, monkeypatch):
+    shared, client = stalled
+    # The reader's cursor is then not in the cache, like one that follows an event which is hidden from its token.
+    monkeypatch.setattr(feeds, "KEPT_BYTES_MAX", 0)
+    monkeypatch.setattr(feeds, "HEARTBEAT_S", 600)
+    cursor = await pay(client, "ahead", 1)
+    await pay(client, "backlog", PAGE_EVENTS + 1)
+    pages = shared.follow(client, cursor)
+    first = await anext(pages)
+
+    (feed,) = shared._feeds.values()
+    client.may_poll.set()
+    while not feed._cached_after or first.cursor in feed._cached_after:
+        await feed.wait_for_poll("")
+    second = await asyncio.wait_for(anext(pages), 30)
+
+    assert [change.sequence - order_of(cursor) for change in (*first.changes, second.changes[0])] == [1, 2]
