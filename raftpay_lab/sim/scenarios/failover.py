@@ -130,6 +130,8 @@ class SimStandby:
         self._replaces: int | None = None
         # The time at which the operator was first advised to discard the standby and restore the backup again.
         self._advised_s: float | None = None
+        # Whether the operator has had to add `--accept-loss`, although the primary's backup is synchronous.
+        self._has_accepted_loss = False
         self.unattended = ArmedStandby(seed, first, backup, lambda: self.cluster)
 
     @property
@@ -377,10 +379,11 @@ class SimStandby:
             return
         keeps_lineage = epoch.lineage == 0
         # Until a restored ledger opens for writes, it may tell readers that payments were lost, even if none were.
-        self._client_history.has_lost_writes = self.is_restored
+        may_have_lost = self.is_restored or self._has_accepted_loss
+        self._client_history.has_lost_writes = may_have_lost
         # A standby must keep the primary's lineage, which means that nothing was lost. A restore is exempt, because it
-        # may stop at a gap in the log or miss the last blocks.
-        if not self.is_restored and not keeps_lineage:
+        # may stop at a gap in the log or miss the last blocks. So is a standby for which a loss had to be accepted.
+        if not may_have_lost and not keeps_lineage:
             raise self._trace.violated("a synchronous failover keeps the lineage", f"the standby opens with {epoch}")
         # Check that the successor has all that the synchronous backup promised. It is excused if the store has lost an
         # object, but not if it keeps the lineage, and so claims to have everything.
@@ -390,14 +393,14 @@ class SimStandby:
     async def _take_over(self) -> None:
         """Open or promote the successor, or wait until it promotes itself. Retry, and follow the advice of errors."""
         client = self._programs[0].client
+        began_s = self._schedule.now_s
         while self.epoch is None:
             cluster = self.cluster
             try:
                 if self.is_restored:
                     await client.open_books(replaces=self._replaces, deadline_s=1.0)
                 elif self.unattended.needs_operator:
-                    accepts_loss = self._scenario.accepts_loss and not self._scenario.is_synchronous
-                    await client.take_over(accepts_loss=accepts_loss, deadline_s=1.0)
+                    await client.take_over(accepts_loss=self._decide_on_loss(began_s), deadline_s=1.0)
                 elif (await client.status(deadline_s=1.0)).standing != "live":
                     await asyncio.sleep(RETRY_S)
                     continue
@@ -416,6 +419,25 @@ class SimStandby:
         self._trace.note("took over", self.epoch)
         if not self.keeps_primary_away:
             self._schedule.after(self._rng.uniform(*BACK_S), self.come_back)
+
+    def _decide_on_loss(self, began_s: float) -> bool:
+        """Return whether the operator passes `--accept-loss` to a takeover that began at `began_s`.
+
+        A standby learns from one entry of the log that the backup is synchronous. If the store has lost that entry or
+        an earlier one, the standby cannot vouch for the rest, and `raftpay standby promote` asks for the option.
+        """
+        if not self._scenario.accepts_loss or not self._scenario.is_synchronous:
+            return self._scenario.accepts_loss
+        is_stuck = self._backup.has_lost and self._schedule.now_s > began_s + WAIT_TIMEOUT_S
+        if is_stuck and self.cluster is not None and not self._has_accepted_loss:
+            processes = [member.process for member in self.cluster.members]
+            if all(
+                process is not None and process.is_open and not process.node.replica.machine.origin_synchronous_term
+                for process in processes
+            ):
+                self._trace.note("the operator accepts a loss")
+                self._has_accepted_loss = True
+        return self._has_accepted_loss
 
     def come_back(self) -> None:
         """Start the old primary again, and reconnect it to the backup store a little later."""
