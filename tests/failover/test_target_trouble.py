@@ -3,6 +3,7 @@
 The first cluster has stopped before the second starts, so only the test changes the target.
 """
 
+import time
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 
@@ -86,6 +87,26 @@ async def reports(leader, problem):
 async def assert_refused(client, request, code, part):
     found_code, message = await client.refusal(*request)
     assert (found_code, part in message) == (code, True), message
+
+
+async def test_no_upload_outlives_the_last_node_of_a_test_cluster(run_cluster, target, monkeypatch):
+    uploads, put_new = [], FolderStore.put_new
+
+    def slow(store, name, data, **options):
+        uploads.append(name)
+        try:
+            time.sleep(0.5)
+            return put_new(store, name, data, **options)
+        finally:
+            uploads.remove(name)
+
+    async with run_cluster(f"{STEADY}{backup_to(target)}") as cluster:
+        _, client = await begun(cluster, target)
+        monkeypatch.setattr(FolderStore, "put_new", slow)
+        await client.create_accounts("carol")
+        await until(lambda: uploads)
+
+    assert uploads == []
 
 
 # ---- taking over and arming

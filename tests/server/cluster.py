@@ -7,6 +7,7 @@ fence or ledger. `LocalCluster` cannot offer that, because its nodes are other p
 import asyncio
 import contextlib
 import random
+import threading
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -20,6 +21,7 @@ from raftpay.ledger import Account, Transfer
 from raftpay.local.ports import free_pairs
 from raftpay.raft.engine import Engine
 from raftpay.server.node import Node
+from raftpay.storage.background import StepThread
 from raftpay.wire.rpc import RpcDecoder, RpcResponse, encode_request
 from tests.event_loops import with_deadline
 from tests.waiting import until
@@ -35,6 +37,13 @@ def backup_to(folder: Path) -> str:
 def run_scenario(scenario: Callable[[], Coroutine[None, None, None]]) -> None:
     """Run a coroutine in a test that cannot be async, because its other steps block or start loops of their own."""
     asyncio.run(with_deadline(scenario)())
+
+
+def _has_abandoned_threads() -> bool:
+    """Return whether a thread still runs that a node on this event loop has told to stop."""
+    loop = asyncio.get_running_loop()
+    owners = [getattr(getattr(thread, "_target", None), "__self__", None) for thread in threading.enumerate()]
+    return any(isinstance(owner, StepThread) and owner._loop is loop and owner._is_stopping for owner in owners)
 
 
 class Client:
@@ -186,9 +195,15 @@ class Cluster:
         return client
 
     async def close_node(self, node: Node) -> None:
-        """As a crash would, but for what the process itself cleans up."""
+        """As a crash would, but for what the process itself cleans up.
+
+        A node abandons its calls to the backup target, because they end with its process. Here they go on, so closing
+        the last node waits for them. After that, only the test changes the target.
+        """
         del self.nodes[node.name]
         await node.close()
+        if not self.nodes:
+            await until(lambda: not _has_abandoned_threads())
 
     async def close(self) -> None:
         for client in self._clients:
