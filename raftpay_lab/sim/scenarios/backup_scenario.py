@@ -319,6 +319,20 @@ class SimBackup:
             for name in lost:
                 self._deleted[name] = self.objects.pop(name)
 
+    def has_lost_entry(self, bootstrap_id: int, index: int) -> bool:
+        """Return whether a log entry of that cluster was in a block that the store has lost, and is in no other."""
+
+        def has_entry(objects: dict[str, bytes]) -> bool:
+            log = self._reader(objects).log(CLUSTER, bootstrap_id)
+            return any(block.first <= index for block in (*log.chained(index), *log.tail(index)))
+
+        return has_entry(self._deleted) and not has_entry(self.objects)
+
+    def _reader(self, objects: dict[str, bytes]) -> BackupRepository:
+        """Open these objects as a backup, over a route that never fails."""
+        route = StoreRoute(self._schedule, random.Random(0), defaultdict(dict, {TARGET: objects}))
+        return BackupRepository(route.open_store(TARGET))
+
     def undelete(self) -> None:
         """Bring back every object that the store has lost, as an operator could with a versioned bucket."""
         if self._deleted:
@@ -366,9 +380,7 @@ class SimBackup:
         With `accepts_gap`, a gap in the backed-up log is no error: the restore stops at the gap. With
         `is_lazy`, the sealed history stays in the backup.
         """
-        backups = BackupRepository(
-            StoreRoute(self._schedule, random.Random(0), defaultdict(dict, {TARGET: objects})).open_store(TARGET)
-        )
+        backups = self._reader(objects)
         loop = ConnectedLoop(Sockets(self._schedule, random.Random(0)), "", rate=1.0, offset_s=0.0)  # type: ignore[abstract]  # nothing runs on it
         parts = StoredParts(
             archive=partial(_RestoredArchive.open, store=PlainStore()),

@@ -51,6 +51,7 @@ from raftpay_lab.sim.scenarios.clients import ClientProcess
 from raftpay_lab.sim.scenarios.workload import Workload
 from raftpay_lab.sim.settings import client_address
 from raftpay_lab.sim.world.cluster import SimCluster, program_for, restored_cluster
+from raftpay_lab.sim.world.node_process import SimProcess
 from raftpay_lab.sim.world.object_store import EVERYONE
 
 NODES: Final = 3
@@ -379,7 +380,7 @@ class SimStandby:
             return
         keeps_lineage = epoch.lineage == 0
         # Until a restored ledger opens for writes, it may tell readers that payments were lost, even if none were.
-        may_have_lost = self.is_restored or self._has_accepted_loss
+        may_have_lost = self.is_restored or (self._has_accepted_loss and not keeps_lineage)
         self._client_history.has_lost_writes = may_have_lost
         # A standby must keep the primary's lineage, which means that nothing was lost. A restore is exempt, because it
         # may stop at a gap in the log or miss the last blocks. So is a standby for which a loss had to be accepted.
@@ -428,16 +429,20 @@ class SimStandby:
         """
         if not self._scenario.accepts_loss or not self._scenario.is_synchronous:
             return self._scenario.accepts_loss
-        is_stuck = self._backup.has_lost and self._schedule.now_s > began_s + WAIT_TIMEOUT_S
-        if is_stuck and self.cluster is not None and not self._has_accepted_loss:
-            processes = [member.process for member in self.cluster.members]
-            if all(
-                process is not None and process.is_open and not process.node.replica.machine.origin_synchronous_term
-                for process in processes
-            ):
-                self._trace.note("the operator accepts a loss")
-                self._has_accepted_loss = True
+        if self._has_accepted_loss or self.cluster is None or self._schedule.now_s <= began_s + WAIT_TIMEOUT_S:
+            return self._has_accepted_loss
+        if all(self._cannot_learn_of_synchronous_backup(member.process) for member in self.cluster.members):
+            self._trace.note("the operator accepts a loss")
+            self._has_accepted_loss = True
         return self._has_accepted_loss
+
+    def _cannot_learn_of_synchronous_backup(self, process: SimProcess | None) -> bool:
+        """Return whether a standby node takes the backup for asynchronous, and the store has lost its next entry."""
+        if process is None or not process.is_open:
+            return False
+        machine = process.node.replica.machine
+        epoch = machine.epoch
+        return not machine.origin_synchronous_term and self._backup.has_lost_entry(epoch.origin_id, epoch.index + 1)
 
     def come_back(self) -> None:
         """Start the old primary again, and reconnect it to the backup store a little later."""

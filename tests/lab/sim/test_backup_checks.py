@@ -56,6 +56,26 @@ def test_a_simulated_restore_records_the_old_nodes_as_a_real_one_does(simulator)
         assert list(read_origin_nodes(restored.members[0].disk)) == ["n1", "n2", "n3"]
 
 
+def test_an_entry_counts_as_lost_only_if_a_lost_block_had_it_and_no_other_has(simulator) -> None:
+    with closing(Simulation(SimPlan(1, kinds=(), scenario=BackupScenario()), links={})) as run:
+        run.cluster.start()
+        run.cluster.bootstrap()
+        run._wait(5.0)
+        backup, last = run.backup, run.backup.shipped_index
+        bootstrap_id = run.cluster.members[0].process.node.raft.bootstrap_id
+        backup.lose(STATES)
+        assert not backup.has_lost_entry(bootstrap_id, last)
+
+        blocks = {name: data for name, data in backup.objects.items() if BLOCKS in name and END_MARKER not in name}
+        while blocks.keys() & backup.objects.keys():
+            backup.lose(BLOCKS)
+        assert backup.has_lost_entry(bootstrap_id, last)
+        assert not backup.has_lost_entry(bootstrap_id, last + 1000)
+
+        backup.objects.update(blocks)
+        assert not backup.has_lost_entry(bootstrap_id, last)
+
+
 def test_a_backup_that_is_lost_after_its_cluster_is_no_failure_of_liveness(simulator) -> None:
     lines: list[str] = []
     scenario = replace(draw_scenario(seed := 183473070117), is_lazy=False)
