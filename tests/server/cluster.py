@@ -39,7 +39,7 @@ def run_scenario(scenario: Callable[[], Coroutine[None, None, None]]) -> None:
     asyncio.run(with_deadline(scenario)())
 
 
-def _has_abandoned_threads() -> bool:
+def has_abandoned_threads() -> bool:
     """Return whether a thread still runs that a node on this event loop has told to stop."""
     loop = asyncio.get_running_loop()
     owners = [getattr(getattr(thread, "_target", None), "__self__", None) for thread in threading.enumerate()]
@@ -203,7 +203,7 @@ class Cluster:
         del self.nodes[node.name]
         await node.close()
         if not self.nodes:
-            await until(lambda: not _has_abandoned_threads())
+            await until(lambda: not has_abandoned_threads())
 
     async def close(self) -> None:
         for client in self._clients:
