@@ -37,7 +37,7 @@ SOURCES: Final = [
     *(path for path in (ROOT / "deploy").rglob("*") if path.is_file()),
     ROOT / "cluster.example.toml",
 ]
-# The alerts of 0.12.0 link to these, besides the headings of health conditions.
+# The alerts of 0.13.0 link to these, besides the headings of health conditions.
 RELEASED_LINKS: Final = [
     "docs/runbook.md#a-log-entry-cannot-be-applied",
     "docs/runbook.md#a-quota-is-full",
