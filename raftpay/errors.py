@@ -193,7 +193,7 @@ class EntryFailedError(EngineStoppedError):
         else:
             advice = (
                 "If every node fails there, keep their data directories: `raftpay recover plan`, `restore` and "
-                f"`reconcile` stop before it with --to-index {index - 1}"
+                f"`reconcile` stop before it with --to-index {index - 1:d}"
             )
         super().__init__(
             f"entry {index} could not be applied: {str(error) or 'an exception without a message'}, {self.cause}. "

@@ -10,6 +10,7 @@ from raftpay.app.periods import Finality, Period, clamp_time
 from raftpay.errors import Rejected
 from raftpay.ledger import PeriodLock
 from raftpay.ledger.types import TIME_MAX
+from raftpay.shell import shell_quote
 from raftpay.times import TimeRange, parse_time, with_offset
 from raftpay_cli.ledger_client import open_client
 from raftpay_cli.settings import CliSettings
@@ -85,8 +86,8 @@ def parse_period(begin: str | None, end: str | None) -> Period:
     # 1970, and such a period counts as empty too.
     if period.last < max(period.first, 1):
         raise click.BadParameter(
-            f"--from {begin or '1970-01-01'} --to {end} is an empty period: --to must be later (a date includes that "
-            "whole day, a time of day is exclusive)",
+            f"--from {shell_quote(begin or '1970-01-01')} --to {shell_quote(end)} is an empty period: --to must be "
+            "later (a date includes that whole day, a time of day is exclusive)",
             param_hint="'--to'",
         )
     return period

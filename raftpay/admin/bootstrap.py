@@ -15,6 +15,7 @@ from raftpay.admin.probe import ask_all, call, probe
 from raftpay.config import ClusterConfig
 from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.protocol import BootstrapRequest, Founded, NodeStatus, Operations
+from raftpay.shell import shell_quote
 from raftpay.wire.rpc import decode_value
 
 # How long all nodes must have run before a bootstrap. A forgotten node that still has a ledger dials its peers at least
@@ -73,8 +74,8 @@ def _identify(config: ClusterConfig, addresses: Sequence[str], certificate: Path
             continue
         if status.cluster_id != config.cluster_id:
             raise ConfigError(
-                f"--address {address}: found a node of {status.cluster_id}, expected one of {config.cluster_id}. "
-                "Give that cluster's file with --config"
+                f"--address {shell_quote(address)}: found a node of {status.cluster_id}, expected one of "
+                f"{config.cluster_id}. Give that cluster's file with --config"
             )
         by_name[status.name] = address
     return by_name

@@ -17,6 +17,7 @@ from raftpay.errors import NotCommitted, ProtocolError
 from raftpay.health.setup_notes import journal_notes
 from raftpay.ledger.records import CurrencyTotals
 from raftpay.protocol import DigestAt, NodeStatus, Operations, ReadRequest, StateDigest, TrialBalance
+from raftpay.shell import shell_quote
 
 # This timeout is generous, because summing the accounts of a large ledger takes a while.
 ANSWER_TIMEOUT_S: Final = 5.0
@@ -132,7 +133,7 @@ def _why_not_compared(reached: Sequence[NodeCheck], deadline_s: float) -> str:
         return f"nothing was compared: there is no ledger on {names}. See `raftpay status`"
     if refilling := _refilling(reached):
         name = refilling[0].name
-        return f"{name} is still fetching history: wait for `raftpay node ready --name {name}`"
+        return f"{name} is still fetching history: wait for `raftpay node ready --name {shell_quote(name)}`"
     seen = ", ".join(f"{node.name} {max(node.digests)}" for node in reached)
     why = "a node lags far behind, or the cluster is too busy; try again, or use a longer --deadline"
     if notes := [note for node in reached for note in node.notes]:

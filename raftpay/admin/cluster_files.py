@@ -32,6 +32,7 @@ from raftpay.config import ClusterConfig, NodeConfig, check_store_url, check_zon
 from raftpay.errors import ConfigError
 from raftpay.paths import exists, is_file
 from raftpay.protocol import MemberInfo
+from raftpay.shell import shell_quote
 from raftpay.storage.directory import IDENTITY_NAME as DIRECTORY_IDENTITY
 from raftpay.wire.tls import CLIENTS_CA, NODES_CA
 
@@ -171,8 +172,8 @@ def make_cluster(
     for node in config.nodes.values():
         if taken := inherited.addresses & {node.peer, node.client}:
             raise ConfigError(
-                f"--node {node.name}: the first cluster uses {min(taken)}. Name other hosts, or set --peer-port, "
-                "--client-port and --metrics-port"
+                f"--node {shell_quote(node.name)}: the first cluster uses {min(taken)}. Name other hosts, or set "
+                "--peer-port, --client-port and --metrics-port"
             )
     try:
         folder.mkdir(parents=True)
@@ -187,7 +188,7 @@ def _backup_section(url: str, lease_s: float | None, *, is_synchronous: bool) ->
     if re.search(r"[\x00-\x1f\x7f]", unquote(url)):
         raise ConfigError(f"--backup: found a control character in {url!r}, expected a name without any")
     if url.startswith("s3:///"):
-        raise ConfigError(f"--backup {url}: found no bucket, expected s3://BUCKET/PREFIX")
+        raise ConfigError(f"--backup {shell_quote(url)}: found no bucket, expected s3://BUCKET/PREFIX")
     table = {"target": url, "key": KEY_NAME, "lease_s": lease_s, "synchronous": is_synchronous}
     return section("backup", {key: value for key, value in table.items() if value})
 

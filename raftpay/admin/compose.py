@@ -20,6 +20,7 @@ from raftpay.admin.site import SiteProcess
 from raftpay.config import ClusterConfig
 from raftpay.errors import ConfigError
 from raftpay.paths import exists
+from raftpay.shell import shell_quote
 
 COMPOSE_NAME: Final = "compose.yaml"
 # The working directory inside the container image.
@@ -82,7 +83,8 @@ def write_compose(config: ClusterConfig, gateways: Sequence[SiteProcess], relays
     services["operator"] |= _backup_variables(config, next(iter(config.nodes)))
     path = config.path.with_name(COMPOSE_NAME)
     path.write_text(
-        _HEAD.format(image=image) + "".join(_lines(f"raftpay-{config.cluster_id}", services)), encoding="utf-8"
+        _HEAD.format(image=shell_quote(image)) + "".join(_lines(f"raftpay-{config.cluster_id}", services)),
+        encoding="utf-8",
     )
     return path
 

@@ -22,6 +22,7 @@ from raftpay.config import BackupConfig
 from raftpay.errors import StorageError
 from raftpay.raft.configurations import BOOTSTRAP_INDEX
 from raftpay.replica.replica import Replica
+from raftpay.shell import shell_quote
 from raftpay.storage.atomic_files import read_whole, run_steps, write_file
 from raftpay.storage.journal import Entry
 
@@ -176,7 +177,8 @@ class BackupTarget:
                 if is_same_url and not backups.newest_states(self.cluster_id, self.replica.raft.bootstrap_id, count=1):
                     raise StorageError(
                         f"{url} is not the folder that it was, and has no backup of this cluster. Mount its volume. If "
-                        f"that was replaced, and no other cluster has taken over, run `raftpay backup now --to {url}`"
+                        "that was replaced, and no other cluster has taken over, run `raftpay backup now --to "
+                        f"{shell_quote(url)}`"
                     )
                 with suppress(StorageError):  # A full local disk must not stop the backup.
                     run_steps(write_file(disk, _NOTE, [note]))

@@ -151,7 +151,7 @@ def _majority_error(survey: DiskSurvey, paths: Sequence[Path]) -> Rejected:
             )
         return Rejected(
             f"these disks are a majority, but {failed}. If no node can apply it, plan again with "
-            f"--to-index {failed.index - 1}"
+            f"--to-index {failed.index - 1:d}"
         )
     names = ", ".join(survivor.node for survivor in survey.survivors)
     return Rejected(
@@ -283,7 +283,7 @@ def execute_plan(
     `is_backup_ahead` says that the operator has chosen to ignore a backup with entries that the disks lack.
     """
     # The new nodes store `point`, the option that explains to `raftpay reconcile` what this recovery has left out.
-    point = "" if plan.to_index is None else f"--to-index {plan.to_index}"
+    point = "" if plan.to_index is None else f"--to-index {plan.to_index:d}"
     if plan.is_rolled_back:
         point = ROLLED_BACK
     elif is_backup_ahead and not point:

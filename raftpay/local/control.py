@@ -18,6 +18,7 @@ from msgspec import Struct
 
 from raftpay.errors import ConfigError, LocalClusterError
 from raftpay.local.sickness import HEALTHY, Sickness
+from raftpay.shell import shell_quote
 
 SOCKET_NAME: Final = "local.sock"
 LINE_BYTES_MAX: Final = 64 * 1024
@@ -131,7 +132,7 @@ def send(directory: Path, request: ControlRequest, *, timeout_s: float = ANSWER_
                 line = stream.readline(LINE_BYTES_MAX)
     except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError) as error:
         raise LocalClusterError(
-            f"no local cluster runs in {directory}: start one with `raftpay up --data {directory}`"
+            f"no local cluster runs in {directory}: start one with `raftpay up --data {shell_quote(directory)}`"
         ) from error
     except OSError as error:
         raise LocalClusterError(

@@ -32,6 +32,7 @@ from raftpay.local.control import (
 )
 from raftpay.local.sickness import Sickness, describe_cut
 from raftpay.local.timeline import TimelineReader
+from raftpay.shell import shell_quote
 
 # The interval at which the supervisor looks for changes of leader and for nodes that have died.
 _POLL_S: Final = 0.2
@@ -134,7 +135,10 @@ class Supervisor:
             for name in await asyncio.to_thread(self._cluster.died):
                 if name not in self._reported_deaths:
                     self._reported_deaths.add(name)
-                    self._say(f"{self._cluster.describe_death(name)}\nstart it again with: raftpay local start {name}")
+                    self._say(
+                        f"{self._cluster.describe_death(name)}\n"
+                        f"start it again with: raftpay local start {shell_quote(name)}"
+                    )
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stop_asked.wait(), _POLL_S)
 
@@ -311,28 +315,39 @@ class Supervisor:
         match action:
             case "kill":
                 cluster.kill(name)
-                message = f"{name}{leader_note} was killed (SIGKILL); start it again with `raftpay local start {name}`"
+                message = (
+                    f"{name}{leader_note} was killed (SIGKILL); start it again with `raftpay local start "
+                    f"{shell_quote(name)}`"
+                )
             case "stop":
                 has_stopped_in_time = cluster.stop_node(name)
                 if name in cluster.died():
                     self._reported_deaths.add(name)
                     raise LocalClusterError(cluster.describe_death(name))
                 how = "has stopped" if has_stopped_in_time else "did not stop in time and was killed"
-                message = f"{name}{leader_note} {how}; start it again with `raftpay local start {name}`"
+                message = f"{name}{leader_note} {how}; start it again with `raftpay local start {shell_quote(name)}`"
             case "pause":
                 cluster.pause(name)
                 if name == leader:
                     self._paused_leader = name
-                message = f"{name}{leader_note} is paused (SIGSTOP); continue it with `raftpay local resume {name}`"
+                message = (
+                    f"{name}{leader_note} is paused (SIGSTOP); continue it with `raftpay local resume "
+                    f"{shell_quote(name)}`"
+                )
             case "resume":
                 message = f"{name} continues (SIGCONT)" if name in self._paused_nodes() else f"{name} was not paused"
                 cluster.resume(name)
                 message += "".join(f"; {other} is still paused" for other in self._paused_nodes())
             case "slow":
                 if request.sickness is None or not str(request.sickness):
-                    raise ConfigError(f"that would not slow {name}. To end its sickness: `raftpay local cure {name}`")
+                    raise ConfigError(
+                        f"that would not slow {name}. To end its sickness: `raftpay local cure {shell_quote(name)}`"
+                    )
                 cluster.slow(name, request.sickness)
-                message = f"{name}{leader_note} is sick: {request.sickness}. End that with `raftpay local cure {name}`"
+                message = (
+                    f"{name}{leader_note} is sick: {request.sickness}. End that with `raftpay local cure "
+                    f"{shell_quote(name)}`"
+                )
                 if cluster.pid(name) is None:
                     message += f". It is not running ({cluster.state(name)}), so this begins when it is started"
             case "cure":
@@ -343,7 +358,8 @@ class Supervisor:
             case "wipe":
                 cluster.wipe(name, force=True)  # `_act_on_nodes` has checked all the nodes together.
                 message = (
-                    f"{name}{leader_note} is down and its data is deleted; start it with `raftpay local start {name}`"
+                    f"{name}{leader_note} is down and its data is deleted; start it with `raftpay local start "
+                    f"{shell_quote(name)}`"
                 )
             case _:  # Only "start" is left.
                 message = self._start(name)

@@ -22,6 +22,7 @@ from raftpay.errors import ConfigError
 from raftpay.ledger import TransferRecord
 from raftpay.ledger.flags import BALANCING, LINKED, VOID
 from raftpay.reconcile.comparison import REPEATED_TOO_LATE, TransferFate, TransferFinding
+from raftpay.shell import shell_quote
 
 _IF_OWED: Final = "only if it is still owed, bring it back with --apply and --include"
 _REPEATED: Final = "This mistake was sent again after the restore: reverse it, and stop its sender"
@@ -66,7 +67,7 @@ class MistakeFilter:
         """Raise ConfigError if a --mistake matched nothing. After a typo, the real mistake would be replayed."""
         if self._unseen:
             raise ConfigError(
-                f"--mistake {', '.join(self._unseen)} matches nothing that the restore left out. "
+                f"--mistake {shell_quote(*self._unseen)} matches nothing that the restore left out. "
                 "Check the id. If that transfer is in the restored ledger, reverse it or restore to an "
                 "earlier point"
             )

@@ -32,6 +32,7 @@ from crc32c import crc32c
 
 from raftpay.errors import CorruptionError, DataDirectoryError, FormatVersionError
 from raftpay.paths import is_dir
+from raftpay.shell import shell_quote
 from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.atomic_files import read_whole, save_durably, temporary_name
 from raftpay.storage.disk import RealDisk, storage_error
@@ -169,7 +170,7 @@ def take_lock(path: Path) -> int:
     except PermissionError as error:
         raise DataDirectoryError(
             f"{path}: user {os.geteuid()} may not write there. Run this as the directory's owner, or give it to the "
-            f"node's user: chown -R USER {path}"
+            f"node's user: chown -R USER {shell_quote(path)}"
         ) from error
     except OSError as error:
         raise storage_error(error, f"opening {path / LOCK_NAME}") from error

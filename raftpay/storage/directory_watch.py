@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from raftpay.errors import CorruptionError, DataDirectoryError, StorageError
+from raftpay.shell import shell_quote
 from raftpay.storage.atomic_files import read_whole, save_durably
 from raftpay.storage.directory import IDENTITY_NAME, LOCK_NAME, DataDirectory, read_identity
 from raftpay.storage.disk import DiskFile, RealDisk, RealFile
@@ -61,7 +62,7 @@ class DirectoryWatch:
             self._seen_index = self._journal.last_index
             return
         path = self._disk.root
-        advice = _ADVICE.format(name=self._node_name)
+        advice = _ADVICE.format(name=shell_quote(self._node_name))
         with suppress(StorageError):
             if self._try_put_back():
                 advice = "The journal is intact, and nothing is lost. Start the node again"
@@ -141,7 +142,7 @@ def check_files_are_back(path: Path) -> None:
     if not is_back:
         raise DataDirectoryError(
             f"{path}: the journal or the hard state was deleted or replaced while the node ran, and what is here now "
-            f"is older than what it has acknowledged. {_ADVICE.format(name=name)}"
+            f"is older than what it has acknowledged. {_ADVICE.format(name=shell_quote(name))}"
         )
     with closing(DataDirectory.open(path, cluster_id=cluster_id, node_name=name)) as directory:
         directory.disk.remove(LOST_FILES_NAME)

@@ -6,6 +6,7 @@ from pathlib import Path
 import msgspec
 
 from raftpay.errors import ConfigError
+from raftpay.shell import shell_quote
 from raftpay_lab.bench.results import FORMAT_VERSION, BenchResult
 from raftpay_lab.charts.latency_chart import LatencyRow, render_latencies
 
@@ -13,7 +14,7 @@ from raftpay_lab.charts.latency_chart import LatencyRow, render_latencies
 def check_writable(out: Path) -> None:
     """Raise ConfigError if the result file cannot be written, so that this is known before the benchmark runs."""
     if out.suffix != ".json":
-        raise ConfigError(f"--out {out}: expected a name that ends in .json; the picture goes beside it")
+        raise ConfigError(f"--out {shell_quote(out)}: expected a name that ends in .json; the picture goes beside it")
     if not os.access(out.parent, os.W_OK):
         raise ConfigError(f"{out.parent} is not a writable folder: name another with --out")
 

@@ -23,6 +23,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from raftpay.backup.stores.threads import sequential_mode
+from raftpay.shell import shell_quote
 from raftpay_lab.sim.checks import scrub_checks
 from raftpay_lab.sim.checks.backup_checks import BackupHealthChecker, RestoreTrial
 from raftpay_lab.sim.checks.invariants import RaftInvariants
@@ -107,13 +108,13 @@ class SimPlan:
 
     def command(self) -> str:
         """Return the `raftpay sim` command line that reproduces this run."""
-        parts = [f"raftpay sim --seed {self.seed} --nodes {self.nodes} --requests {self.requests}"]
+        parts = [f"raftpay sim --seed {self.seed:d} --nodes {self.nodes:d} --requests {self.requests:d}"]
         if self.kinds != tuple(KINDS):
-            parts.append(f"--faults {','.join(self.kinds) or 'none'}")
+            parts.append(f"--faults {shell_quote(','.join(self.kinds) or 'none')}")
         if self.has_fleet:
             parts.append("--fleet")
         if self.only is not None:
-            parts.append(f"--only {','.join(map(str, self.only)) or 'none'}")
+            parts.append(f"--only {shell_quote(','.join(map(str, self.only)) or 'none')}")
         if not self.spares and spares.draw_layout(self.seed, self.nodes).spares:
             parts.append("--no-spares")
         if self.is_synchronous:

@@ -6,7 +6,6 @@ cluster, it asks the supervisor which nodes are not running, and advises, for ex
 """
 
 import re
-import shlex
 from typing import Final
 
 from msgspec.structs import replace
@@ -18,6 +17,7 @@ from raftpay.health.election_advice import FIRST_START
 from raftpay.health.findings import Finding
 from raftpay.local.control import ControlRequest, send
 from raftpay.paths import exists
+from raftpay.shell import shell_quote
 from raftpay_cli.settings import CliSettings
 
 # Advice that applies only to a local cluster is a sentence of its own, which begins with these words.
@@ -35,7 +35,7 @@ def with_fitting_advice(settings: CliSettings, findings: list[Finding]) -> list[
     if not is_made_by_up:
         return _without_local_advice(findings)
     is_default = settings.config is None and path.parent.name == DATA_DEFAULT
-    config_option = "" if is_default else f" --config {shlex.quote(str(path))}"
+    config_option = "" if is_default else f" --config {shell_quote(path)}"
     try:
         nodes = send(path.parent, ControlRequest("list"), timeout_s=_SUPERVISOR_TIMEOUT_S).nodes
     except LocalClusterError:
@@ -44,7 +44,7 @@ def with_fitting_advice(settings: CliSettings, findings: list[Finding]) -> list[
     for node in nodes:
         if node.state != "running":
             verb = "resume" if node.state == "paused" else "start"
-            commands[node.name] = f"`raftpay local {verb} {node.name}{config_option}`"
+            commands[node.name] = f"`raftpay local {shell_quote(verb)} {shell_quote(node.name)}{config_option}`"
     return [replace(finding, advice=_local_advice(finding, commands)) for finding in findings]
 
 

@@ -6,7 +6,6 @@ raftpay.admin writes the files; this module checks the options, and prints what 
 """
 
 import os
-import shlex
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -35,6 +34,7 @@ from raftpay.admin.site import GATEWAY_PORT, SECRET_NAME, SiteOptions, address_o
 from raftpay.config import BackupConfig, ClusterConfig, load
 from raftpay.errors import ConfigError
 from raftpay.protocol import Role
+from raftpay.shell import shell_quote
 from raftpay_cli.cluster.kubernetes_options import KubernetesOptions, kubernetes_options
 from raftpay_cli.cluster.kubernetes_update import check_not_given, update_folder
 from raftpay_cli.cluster.zone_options import warn_of_zones, zone_options
@@ -341,7 +341,9 @@ def _token_roles(values: tuple[str, ...]) -> dict[str, Role]:
     for value in values:
         name, _, role = value.partition("=")
         if role not in roles or name in tokens:
-            raise click.UsageError(f"--token {value}: expected NAME=ROLE, each name once. Roles: {', '.join(roles)}")
+            raise click.UsageError(
+                f"--token {shell_quote(value)}: expected NAME=ROLE, each name once. Roles: {', '.join(roles)}"
+            )
         tokens[name] = roles[role]
     return tokens
 
@@ -359,8 +361,8 @@ def _check_relay(file: Path) -> None:
 
 def _say_kubernetes_steps(directory: Path, namespace: str) -> None:
     say("Start the deployment, and bootstrap it once:")
-    say(f"  cd {shlex.quote(str(directory))}")
-    say(f"  kubectl create namespace {namespace}")
+    say(f"  cd {shell_quote(directory)}")
+    say(f"  kubectl create namespace {shell_quote(namespace)}")
     say("  kubectl apply -k .")
     say(f"  ./{SCRIPT_NAME} found --deadline 600")
 
@@ -369,8 +371,8 @@ def _say_compose_steps(directory: Path, config: ClusterConfig, urls: list[str]) 
     say(f"Build the image in a clone: docker build --file deploy/Containerfile --tag raftpay:{__version__} .")
     say("Start the deployment, and bootstrap it once:")
     if (folder := backup_folder(config)) and not os.path.isdir(folder):
-        say(f"  mkdir -p {shlex.quote(folder)}    # it must be writable for your user")
-    say(f"  cd {shlex.quote(str(directory))}")
+        say(f"  mkdir -p {shell_quote(folder)}    # it must be writable for your user")
+    say(f"  cd {shell_quote(directory)}")
     say("  docker compose up --wait")
     say("  docker compose run --rm operator found --deadline 60")
     if urls:
@@ -386,12 +388,12 @@ def _say_host_steps(
     say("Copy each folder to its host, and run there: sudo sh FOLDER/install.sh WHEEL_OR_CLONE")
     say("Or start the nodes without systemd:")
     for name, host in hosts.items():
-        say(f"  on {host}: raftpay node run --config {name}/cluster.toml --name {name}")
-    file = shlex.quote(os.path.relpath(directory / "cluster.toml"))
+        say(f"  on {host}: raftpay node run --config {shell_quote(name)}/cluster.toml --name {shell_quote(name)}")
+    file = os.path.relpath(directory / "cluster.toml")
     if primary is None:
-        say(f"Then bootstrap the cluster, from here: raftpay found --config {file}")
+        say(f"Then bootstrap the cluster, from here: raftpay found --config {shell_quote(file)}")
     else:
-        say(f"Do not bootstrap a standby. See that it follows: raftpay standby status --config {file}")
+        say(f"Do not bootstrap a standby. See that it follows: raftpay standby status --config {shell_quote(file)}")
         say("Give all clients the addresses of both clusters. For the primary's gateways and relays, add this to the")
         say("line in /etc/raftpay-gateway/options and /etc/raftpay-relay/options, and restart them:")
         say(f"  {address_options(config.client_addresses)}")
@@ -430,4 +432,6 @@ def named_hosts(given: dict[str, tuple[str, ...]], kubernetes: KubernetesSite | 
 
 def _restore_command(directory: Path, backup: BackupConfig) -> str:
     words = ["raftpay", "restore", "--config", os.path.relpath(directory / "cluster.toml"), "--from", backup.target]
-    return shlex.join([*words, "--identity", os.path.relpath(directory / IDENTITY_NAME)] if backup.key else words)
+    if backup.key:
+        words += ["--identity", os.path.relpath(directory / IDENTITY_NAME)]
+    return shell_quote(*words)

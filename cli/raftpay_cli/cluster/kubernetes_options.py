@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from raftpay.admin.kubernetes.settings import STORAGE, ZONE_LABEL
+from raftpay.shell import shell_quote
 
 _OPTIONS = (
     click.option(
@@ -72,6 +73,8 @@ class KubernetesOptions:
         for value in self.zone_label:
             zone, _, label = value.partition("=")
             if not label or zone in labels:
-                raise click.UsageError(f"--zone-label {value}: expected ZONE=VALUE or ZONE=KEY=VALUE, each zone once")
+                raise click.UsageError(
+                    f"--zone-label {shell_quote(value)}: expected ZONE=VALUE or ZONE=KEY=VALUE, each zone once"
+                )
             labels[zone] = label
         return labels

@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import logging
 import os
-import shlex
 import subprocess
 import sys
 import time
@@ -29,6 +28,7 @@ from raftpay.local.control import ControlRequest, send
 from raftpay.local.files import SECRET_NAME
 from raftpay.local.supervisor import Supervisor, SupervisorExit
 from raftpay.log import LineFormatter
+from raftpay.shell import shell_quote
 from raftpay_cli.cluster.zone_options import warn_of_zones, zone_options
 from raftpay_cli.command import CliCommand, data_option, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -164,7 +164,7 @@ def _check_not_running(directory: Path) -> None:
         send(directory, ControlRequest("list"))
     except LocalClusterError:
         return
-    option = "" if _is_found_by_default(directory) else f" --config {shlex.quote(str(directory / CONFIG_NAME))}"
+    option = "" if _is_found_by_default(directory) else f" --config {shell_quote(directory / CONFIG_NAME)}"
     raise LocalClusterError(
         f"a local cluster is already running in {directory}: see it with `raftpay status{option}`, stop it with "
         f"`raftpay down{option}`"
@@ -241,7 +241,7 @@ def _next_steps(directory: Path, *, ending: str) -> str:
         )
     lines.append("Try, in another terminal:")
     if not _is_found_by_default(directory):
-        lines.append(f"  export RAFTPAY_CONFIG={shlex.quote(str(directory / CONFIG_NAME))}")
+        lines.append(f"  export RAFTPAY_CONFIG={shell_quote(directory / CONFIG_NAME)}")
     lines += [
         "  raftpay status",
         "  raftpay account create mint EUR",

@@ -6,6 +6,7 @@ import click
 
 from raftpay.config import ClusterConfig, name_complaint
 from raftpay.health.setup_notes import zone_notes
+from raftpay.shell import shell_quote
 from raftpay_cli.command import warn
 
 
@@ -30,10 +31,12 @@ def _zones_by_node(_context: click.Context, _parameter: click.Parameter, values:
     for value in values:
         zone, _, nodes = value.partition("=")
         if complaint := name_complaint(zone):
-            raise click.UsageError(f"--zone {value}: the zone's name: {complaint}")
+            raise click.UsageError(f"--zone {shell_quote(value)}: the zone's name: {complaint}")
         for node in nodes.split(","):
             if not node or node in zones:
-                raise click.UsageError(f"--zone {value}: expected ZONE=NODE,..., such as paris=n1,n2, each node once")
+                raise click.UsageError(
+                    f"--zone {shell_quote(value)}: expected ZONE=NODE,..., such as paris=n1,n2, each node once"
+                )
             zones[node] = zone
     return zones
 

@@ -22,6 +22,7 @@ from raftpay.client import Client
 from raftpay.errors import ConfigError
 from raftpay.ledger import PeriodLock
 from raftpay.money.units import setting_of
+from raftpay.shell import shell_quote
 from raftpay_cli.amounts import normalize_currency_argument
 from raftpay_cli.command import CliGroup, pass_settings, warn
 from raftpay_cli.exits import ExitCode
@@ -132,7 +133,7 @@ def close(settings: CliSettings, day: str, confirm: str | None, mid_month: bool)
             )
             raise ConfigError(
                 f"nothing was closed. This would close {days} through {through:%A, %d %B %Y}, in {_zone(lock)}, "
-                f"permanently. If that is right, add --confirm {through}{mid_month_option}"
+                f"permanently. If that is right, add --confirm {shell_quote(through)}{mid_month_option}"
             )
         # The client refuses a confirmation of another day, and a day within a month unless `mid_month` is set.
         client.close_period(through, confirm=confirmed_day, mid_month=mid_month)

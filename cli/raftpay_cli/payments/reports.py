@@ -27,6 +27,7 @@ from raftpay.ledger.records import BalanceRecord
 from raftpay.payment_files.csv_export import GROUP_COLUMNS, group_cells, line_cells, line_columns, pairs_text
 from raftpay.payment_files.iso20022 import camt
 from raftpay.payment_files.iso20022.camt import camt_entries, camt_head
+from raftpay.shell import shell_quote
 from raftpay_cli.amounts import decimals, format_amount
 from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -82,7 +83,7 @@ def balances(
     A balance is posted credits less posted debits. Closed accounts count.
     """
     if settings.is_json and form != "text":
-        raise click.UsageError(f"--json and --format {form} cannot be combined")
+        raise click.UsageError(f"--json and --format {shell_quote(form)} cannot be combined")
     limit = None if settings.is_json or form == "csv" else _TABLE_GROUPS_MAX
     # --zone applies only to booking times. Value dates are days of the ledger.
     if by == "booking":
@@ -181,7 +182,7 @@ def statement(
     and the exit code is 1. After any other failure the printed statement is incomplete.
     """
     if settings.is_json and form != "text":
-        raise click.UsageError(f"--json and --format {form} cannot be combined")
+        raise click.UsageError(f"--json and --format {shell_quote(form)} cannot be combined")
     # By value date, this only checks the dates. The period is made below, once the ledger's UTC offset is known.
     time_range = parse_period(begin, end) if by == "value" else parse_period(*in_zone(settings, zone, begin, end))
     with open_client(settings, follows_switch=True) as client:

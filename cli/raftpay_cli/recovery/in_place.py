@@ -9,7 +9,6 @@ Throughout, `plan_file` is the path of the plan, `config` is the new cluster's f
 """
 
 import os
-import shlex
 from itertools import count
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from raftpay.config import ClusterConfig
 from raftpay.errors import DataDirectoryError
 from raftpay.failover.quorum_loss import RecoveryPlan
 from raftpay.paths import exists
+from raftpay.shell import shell_quote
 from raftpay.storage.directory import read_identity
 
 
@@ -35,7 +35,7 @@ def move_advice(plan: RecoveryPlan, plan_file: Path, config: ClusterConfig, iden
     plan_command = ["raftpay", "recover", "plan", *(_display_path(moves.get(path, path)) for path in paths)]
     plan_command += [*_plan_options(plan, config, identity), "--out", str(_unused_path(plan_file))]
     commands = [*(["mv", _display_path(old), _display_path(new)] for old, new in moves.items()), plan_command]
-    lines = [f"  {shlex.join(command)}" for command in commands]
+    lines = [f"  {shell_quote(*command)}" for command in commands]
     return "\n".join([f"{intro} Move the old data aside, keep it, and plan again.", *lines])
 
 
@@ -53,7 +53,7 @@ def check_directories(plan: RecoveryPlan, plan_file: Path, config: ClusterConfig
 
 
 def _plan_again_advice(plan_file: Path) -> str:
-    return f"run `raftpay recover plan` again with the new paths, and with --out {_unused_path(plan_file)}"
+    return f"run `raftpay recover plan` again with the new paths, and with --out {shell_quote(_unused_path(plan_file))}"
 
 
 def _plan_options(plan: RecoveryPlan, config: ClusterConfig, identity: Path | None) -> list[str]:

@@ -30,6 +30,7 @@ from raftpay.reconcile.replay import (
     spool_plan,
     summarize_plan,
 )
+from raftpay.shell import shell_quote
 from raftpay_cli.amounts import format_money
 from raftpay_cli.command import warn
 from raftpay_cli.exits import ExitCode
@@ -116,8 +117,9 @@ class _Replayer:
         plan = summarize_plan(_with_progress("Planned", spool_plan(self._spool, self._make_plan())), with_ids=with_ids)
         # The planner adds to `matched` each name that matches an id. The wildcard "*" need not match anything.
         if unknown := set(self._choices.skip) - self._choices.matched - {"*"}:
-            names = ", ".join(sorted(unknown))
-            raise ConfigError(f"--skip {names} matches nothing that is missing. Nothing was changed")
+            raise ConfigError(
+                f"--skip {shell_quote(*sorted(unknown))} matches nothing that is missing. Nothing was changed"
+            )
         return plan
 
     def check_open(self) -> None:

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 from raftpay.backup.repository import open_backups
 from raftpay.errors import ConfigError, Rejected, StorageError
 from raftpay.protocol import LossInfo
+from raftpay.shell import shell_quote
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger_client import open_client
 from raftpay_cli.output import emit, format_time, is_confirmed, say
@@ -60,5 +61,5 @@ def _backup_warnings(urls: Sequence[str], cluster_id: str, loss: LossInfo) -> It
         if history.last_index > loss.index:
             yield (
                 "The backup has log entries that the recovery left out. Unless you have reconciled with it, do not "
-                f"waive yet: `raftpay reconcile --old {url}` lists their payments, and changes nothing."
+                f"waive yet: `raftpay reconcile --old {shell_quote(url)}` lists their payments, and changes nothing."
             )

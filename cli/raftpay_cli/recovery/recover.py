@@ -8,7 +8,6 @@ raftpay.failover.quorum_loss; this module checks that it is safe, and advises th
 The option --to-index, which stops before a log entry that cannot be applied, is shared with `raftpay reconcile`.
 """
 
-import shlex
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -28,6 +27,7 @@ from raftpay.failover.quorum_loss import RecoveryPlan, check_backups, execute_pl
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.reconcile.rollback_plan import make_rollback_plan
 from raftpay.replica.failed_entries import LoggedEvent
+from raftpay.shell import shell_quote
 from raftpay_cli.amounts import format_money, use_units
 from raftpay_cli.command import CliGroup, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -235,7 +235,7 @@ def _configured_target(settings: CliSettings) -> str | None:
 
 def _describe_check(check: BackupCheck, recovery_plan: RecoveryPlan) -> str:
     """Explain to the operator why a backup target blocks the recovery, and what to do about it."""
-    restore = shlex.join(["raftpay", "restore", "--from", check.target])
+    restore = shell_quote("raftpay", "restore", "--from", check.target)
     match check.reach:
         case BackupReach.FURTHER:
             return (
@@ -248,7 +248,7 @@ def _describe_check(check: BackupCheck, recovery_plan: RecoveryPlan) -> str:
             return (
                 f"The backup at {check.target} says that {check.found}. Recovering these disks would make a second "
                 "ledger. Use that cluster, or restore its backup. `raftpay reconcile --old "
-                f"{shlex.quote(recovery_plan.found.best.path)}` lists what it lacks."
+                f"{shell_quote(recovery_plan.found.best.path)}` lists what it lacks."
             )
         case BackupReach.UNKNOWN:
             return (
@@ -297,16 +297,16 @@ def _next_steps(settings: CliSettings, recovery_plan: RecoveryPlan, out: Path, i
             f"Whoever sent entry {recovery_plan.unapplied[0].index} will send it again, and may stop the new "
             "cluster too. Stop that program, or revoke its access before `raftpay open`."
         )
-    key = f" --identity {shlex.quote(str(identity))}" if identity else ""
-    apply_with = f"raftpay recover apply {shlex.quote(str(out))} --config"
+    key_option = f" --identity {shell_quote(identity)}" if identity else ""
+    command = f"raftpay recover apply {shell_quote(out)} --config"
     stop = "If you accept that, make sure that every old node is permanently stopped"
     config = try_cluster(settings)
     if config is not None and (moves := move_advice(recovery_plan, out, config, identity)):
-        yield f"{stop}. To recover into the directories of another cluster file, run `{apply_with} FILE{key}`."
+        yield f"{stop}. To recover into the directories of another cluster file, run `{command} FILE{key_option}`."
         yield moves
         return
-    path = CONFIG_NAME if config is None else shlex.quote(str(settings.config_path()))
-    yield f"{stop}, then run `{apply_with} {path}{key}` with the file of the new cluster."
+    path = CONFIG_NAME if config is None else settings.config_path()
+    yield f"{stop}, then run `{command} {shell_quote(path)}{key_option}` with the file of the new cluster."
 
 
 def _reconcile_steps(recovery_plan: RecoveryPlan, identity: Path | None) -> Iterator[str]:
@@ -316,7 +316,7 @@ def _reconcile_steps(recovery_plan: RecoveryPlan, identity: Path | None) -> Iter
     key = [] if identity is None else ["--identity", str(identity)]
     for side in recovery_plan.others:
         olds = [word for disk in side.survivors for word in ("--old", disk.path)]
-        yield f"  {shlex.join(['raftpay', 'reconcile', *olds, *key, '--apply'])}"
+        yield f"  {shell_quote('raftpay', 'reconcile', *olds, *key, '--apply')}"
 
 
 def _notes_after_apply(checks: Sequence[BackupCheck], config: ClusterConfig) -> Iterator[str]:
@@ -326,7 +326,7 @@ def _notes_after_apply(checks: Sequence[BackupCheck], config: ClusterConfig) -> 
         yield "No backup was compared with the old disks. If there is one, it may have more payments."
     for check in obstacles(checks):
         if check.reach is not BackupReach.ABSENT:
-            command = shlex.join(["raftpay", "reconcile", "--old", check.target, "--no-mistake"])
+            command = shell_quote("raftpay", "reconcile", "--old", check.target, "--no-mistake")
             yield f"The backup at {check.target} was ignored. Once the nodes run, `{command}` lists what only it has."
     if not any(check.target == own_target and check.reach is not BackupReach.ABSENT for check in checks):
         yield (

@@ -24,6 +24,7 @@ from raftpay.raft.messages import FollowerCrossCheck, HeartbeatReply, LeaderCros
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.rules.membership import Membership
 from raftpay.raft.rules.timing import Clock
+from raftpay.shell import shell_quote
 from raftpay.times import utc_text
 
 logger = logging.getLogger("raftpay.raft")
@@ -309,7 +310,7 @@ class DivergenceDetector:
             if index in self._own and self._own[index] != digest:
                 raise DivergedLedgerError(
                     f"the ledger of {self._name} has diverged from the majority after entry {index}, so the node "
-                    f"stops. Test its memory and disk, then run `raftpay node rebuild --name {self._name}`"
+                    f"stops. Test its memory and disk, then run `raftpay node rebuild --name {shell_quote(self._name)}`"
                 )
         self._is_check_due = False
 

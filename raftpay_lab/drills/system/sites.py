@@ -11,7 +11,6 @@ its gateway and its relay. A third site, `lab`, stays empty unless a drill resto
 import itertools
 import os
 import re
-import shlex
 import subprocess
 import sys
 import tempfile
@@ -27,6 +26,7 @@ from raftpay.errors import LocalClusterError
 from raftpay.local.cluster import CONFIG_NAME, LocalCluster
 from raftpay.local.ports import LOOPBACK, free_ports
 from raftpay.protocol import NodeStatus, Operations, Request
+from raftpay.shell import shell_quote
 from raftpay_lab.drills.cluster_loss import wait_backed_up
 from raftpay_lab.drills.system.bucket_route import BucketRoute
 from raftpay_lab.drills.system.shop import CURRENCY, FEES, FLOAT, SHOP, SUPPLIER, fetch
@@ -141,7 +141,7 @@ class DrillSite:
             finally:
                 process.kill()
         with open(self.root.parent / _TRANSCRIPT_NAME, "a", encoding="utf-8") as transcript:
-            typed = f"{time.strftime('%T', time.gmtime())} {self.name}$ raftpay {shlex.join(words)}"
+            typed = f"{time.strftime('%T', time.gmtime())} {self.name}$ raftpay {shell_quote(*words)}"
             transcript.write(f"{typed}\n{out}{err}[exit code {process.returncode}]\n\n")
         if process.returncode not in codes:
             raise LocalClusterError(
