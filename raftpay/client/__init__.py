@@ -13,4 +13,14 @@ from raftpay.client.result_json import to_jsonable
 from raftpay.client.sync_client import Client
 from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown, Rejected
-from raftpay.protocol import MemberInfo, MemberList, NodeStatus, PeerInfo, Read, StateDigest, TrialBalance
+from raftpay.protocol import (
+    LineageInfo,
+    LossInfo,
+    MemberInfo,
+    MemberList,
+    NodeStatus,
+    PeerInfo,
+    Read,
+    StateDigest,
+    TrialBalance,
+)

@@ -102,6 +102,23 @@ class Epoch(Struct, frozen=True, array_like=True):
         """Return this epoch and all its ancestors, oldest first."""
         return [self] if self.origin is None else [*self.origin.line, self]
 
+    @property
+    def last_live(self) -> Epoch:
+        """Return the newest epoch that takes payments or has taken them, unlike a standby or an unopened restore."""
+        if self.is_open or self.successor or self.origin is None:
+            return self
+        return self.origin.last_live
+
+    def ledger_id(self, bootstrap_id: int) -> int:
+        """Return the bootstrap id of the cluster in which this ledger began. `bootstrap_id` is that of this cluster.
+
+        A test copy counts as a new ledger. An ancestor whose id was not recorded is passed over.
+        """
+        line = self.line
+        # An epoch's own bootstrap id is recorded only in the next epoch.
+        ids = [*(epoch.origin_id for epoch in line[1:]), bootstrap_id]
+        return next((id_ for epoch, id_ in zip(line, ids, strict=True) if id_ and epoch.is_copy == self.is_copy), 0)
+
     def lineages(self, bootstrap_id: int, first_row: int = 0) -> Lineages:
         """Return the lineages whose cursors are still valid in the change feed.
 

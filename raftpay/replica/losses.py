@@ -19,7 +19,7 @@ from typing import Final
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from raftpay.ledger import AuditEvent, SetSetting
+from raftpay.ledger import AuditEvent, Ledger, SetSetting
 from raftpay.protocol.recovery import LossInfo, LossState
 from raftpay.replica.epochs import Epoch
 
@@ -27,6 +27,8 @@ from raftpay.replica.epochs import Epoch
 # own, so that they cannot use up the room that is needed to close a loss.
 _CLOSED_PREFIX: Final = "loss/"
 _SKIPPED_PREFIX: Final = "loss-skipped/"
+# The setting that has the lineage for which writes were last admitted.
+_ADMITTED_KEY: Final = "recovery/admitted"
 
 
 class _Closing(Struct, frozen=True):
@@ -65,7 +67,7 @@ def losses_of(epoch: Epoch, settings: Mapping[str, bytes]) -> list[LossInfo]:
     return losses
 
 
-def with_skipped(loss: LossInfo, settings: Mapping[str, bytes]) -> LossInfo:
+def with_names(loss: LossInfo, settings: Mapping[str, bytes]) -> LossInfo:
     """Return the loss with `skipped` set to all ids that `skipping_event` has recorded for it."""
     prefix = f"{_SKIPPED_PREFIX}{loss.bootstrap_id:x}/"
     ids = set[str]()
@@ -89,3 +91,31 @@ def skipping_event(by: str, bootstrap_id: int, ids: Sequence[str]) -> AuditEvent
     # Each list of ids gets a setting of its own, which is named after the list's hash.
     key = f"{_SKIPPED_PREFIX}{bootstrap_id:x}/{blake2b(value, digest_size=12).hexdigest()}"
     return AuditEvent(by, f"skip_lost {bootstrap_id:x} {' '.join(ids)}", SetSetting(key, value))
+
+
+def is_admitted(epoch: Epoch, ledger: Ledger) -> bool | None:
+    """Return whether payers may write: either no data was ever lost, or an operator has allowed it since the loss.
+
+    Return None if a release without this feature did the recovery.
+    """
+    if not epoch.lineage or ledger.settings.get(_ADMITTED_KEY) == b"%d" % epoch.lineage:
+        return True
+    # `line` has all epochs, oldest first. So this is the epoch in which the current lineage began.
+    loss = next(recovery for recovery in epoch.line if recovery.lineage == epoch.lineage)
+    # `fork` is the position in the change feed up to which a recovered ledger matches the old one. Recoveries record it
+    # since command version 5, which also brought `admit_writes`, so its absence is taken as the sign of an older
+    # release. A test copy never has a `fork`. With the result None, no health check asks for `raftpay admit`.
+    is_from_old_release = loss.fork is None and not loss.is_copy
+    if is_from_old_release:
+        return None
+    return False
+
+
+def takes_payers_writes(epoch: Epoch, ledger: Ledger) -> bool:
+    """Return False between a loss and `raftpay admit`. A test copy has no real money to spend, and does not wait."""
+    return is_admitted(epoch, ledger) is not False or epoch.is_copy
+
+
+def admission_event(by: str, lineage: int) -> AuditEvent:
+    """Return the audit event by which the caller `by` admits writes in this lineage."""
+    return AuditEvent(by, f"admit lineage {lineage}", SetSetting(_ADMITTED_KEY, b"%d" % lineage))

@@ -22,11 +22,11 @@ from raftpay.errors import NotCommitted, ProtocolError, Rejected, TooLargeError
 from raftpay.ledger import LOCAL_CALLER, TIME_MAX, Ledger, Results
 from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.slices import run_slices
-from raftpay.protocol import Operation, Operations, Role, Welcome
+from raftpay.protocol import LineageInfo, Operation, Operations, Role, Welcome
 from raftpay.protocol.ledger_state import LedgerState
 from raftpay.server.queries.ledger_queries import QUERIES, QueryContext, QueryFunction, changes_page
 from raftpay.server.queries.query_replies import ledger_clock, strip_lineage
-from raftpay.server.rpc.calls import INVALID, TOO_LARGE, UNAVAILABLE, UNKNOWN, UNSUPPORTED, Call
+from raftpay.server.rpc.calls import INVALID, RESTORED, TOO_LARGE, UNAVAILABLE, UNKNOWN, UNSUPPORTED, Call
 from raftpay.server.writes.ledger_actions import ActionRequest, check_action
 from raftpay.server.writes.reply_kinds import AppliedTransactions, TransactionsReply, reply_to
 from raftpay.server.writes.requests import CheckedRequest, build_command, with_caller
@@ -36,6 +36,8 @@ from raftpay.wire.rpc import MESSAGE_BYTES_MAX
 
 # The clock stays a day short of the ledger's limit, so that events still get their timestamps.
 _CLOCK_MAX: Final = TIME_MAX - 86_400 * 10**9
+# All ledgers in memory have one id, so that an application's tests can keep their database and take a new ledger.
+_LEDGER_ID: Final = 1
 
 
 class _Failure(Enum):
@@ -112,6 +114,8 @@ class InMemoryLedger:
             self._write(call, request, is_action=False)
         elif isinstance(request, ActionRequest):
             self._write(call, check_action(request, LOCAL_CALLER), is_action=True)
+        elif operation is Operations.lineage:
+            call.answer(LineageInfo(_LEDGER_ID, lineage=0, is_admitted=True, losses=[]))
         elif operation in QUERIES:
             self._query(call, QUERIES[operation].answer, request, MESSAGE_BYTES_MAX)
         elif operation in (Operations.changes, Operations.packed_changes):
@@ -122,6 +126,7 @@ class InMemoryLedger:
             # A node answers with a log index once its backup has every acknowledged write. Here nothing is awaited.
             call.answer(self._command_count)
         elif operation is Operations.greet:
+            call.connection.lineage = request.lineage
             roles = tuple(role.value for role in Role)
             call.answer(Welcome(standing=LedgerState.LIVE.value, roles=roles, cluster_id="memory"))
         else:
@@ -133,6 +138,9 @@ class InMemoryLedger:
         `is_action` is False for a batch of accounts, transfers or transactions, and True for a single action such as a
         freeze.
         """
+        if call.connection.lineage not in (None, 0):
+            call.refuse(RESTORED, "this ledger does not descend from the one that this client knows")
+            return
         # A client splits a long list into several requests, and `request.after` names the one before. A part must not
         # take effect if the part before it has failed.
         earlier = call.connection.last_write

@@ -17,7 +17,7 @@ from raftpay.ledger.slices import run_slices
 from raftpay.local.ports import free_pairs
 from raftpay.protocol import ChangesRequest, PackedChangesRequest
 from raftpay.replica.epochs import Epoch, EpochChange, advance, encode_epoch_change
-from raftpay.server.operations.recovery_operations import is_admitted
+from raftpay.replica.losses import is_admitted
 from raftpay.server.queries.change_feed import changes_after
 from tests.analytics.ledgers import CLUSTER, LAST, SIZES, ledger_after, node
 from tests.ledger.change_pages import ACCOUNTS

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from raftpay.ledger import Command, Ledger
 from raftpay.protocol.recovery import earliest_loss_time
 from raftpay.replica.epochs import Epoch
-from raftpay.replica.losses import closing_event, losses_of, skipping_event, with_skipped
+from raftpay.replica.losses import closing_event, losses_of, skipping_event, with_names
 
 
 def history(*steps):
@@ -52,7 +52,7 @@ def test_closing_and_skipping_concern_only_their_own_loss():
     skips = [skipping_event("ann", 2, ids) for ids in (["b", "a*"], ["c"], ["c"])]
     ledger.apply(Command(1, [closing_event("ann", 1, "waived", "the disks burnt"), *skips]))
 
-    losses = [with_skipped(loss, ledger.settings) for loss in losses_of(epoch, ledger.settings)]
+    losses = [with_names(loss, ledger.settings) for loss in losses_of(epoch, ledger.settings)]
 
     assert [(loss.state, loss.closed_by, loss.reason, loss.skipped) for loss in losses] == [
         ("waived", "ann", "the disks burnt", ()),

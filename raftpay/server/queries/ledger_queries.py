@@ -11,6 +11,7 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from raftpay import protocol
 from raftpay.ledger import ChangePage, Ledger
@@ -18,9 +19,10 @@ from raftpay.ledger.slices import Slices
 from raftpay.money.units import units_in
 from raftpay.protocol import Operation, Operations
 from raftpay.replica.epochs import Epoch
-from raftpay.replica.losses import losses_of, with_skipped
+from raftpay.replica.losses import losses_of, with_names
 from raftpay.server.queries import query_replies
 from raftpay.server.queries.change_feed import changes_after, pre_encode
+from raftpay.server.queries.lineage import anonymous, describe_lineage, limited_to
 from raftpay.server.queries.query_replies import LookupReply
 from raftpay.server.writes.account_scope import AccountsUsed, is_visible_to
 from raftpay.wire.rpc import MESSAGE_BYTES_MAX
@@ -37,6 +39,8 @@ class QueryContext(Struct, frozen=True):
     name: str = ""
     prefix: str = ""
     reply_bytes_max: int = MESSAGE_BYTES_MAX
+    # False for a monitor or an admin, who may not read payments.
+    is_reader: bool = True
 
 
 # A query function returns the reply, or a generator that computes the reply in short steps. It must have no side
@@ -62,7 +66,17 @@ def changes_page(ledger: Ledger, context: QueryContext, request: protocol.Change
 
 
 def _losses(ledger: Ledger, context: QueryContext, _: object) -> list[protocol.LossInfo]:
-    return [with_skipped(loss, ledger.settings) for loss in losses_of(context.epoch, ledger.settings)]
+    return [with_names(loss, ledger.settings) for loss in losses_of(context.epoch, ledger.settings)]
+
+
+def _lineage(ledger: Ledger, context: QueryContext, request: protocol.LineageRequest) -> protocol.LineageInfo:
+    info = describe_lineage(ledger, context.epoch, context.bootstrap_id)
+    if not context.is_reader:
+        return replace(info, losses=[anonymous(loss) for loss in info.losses])
+    if context.prefix:
+        ids = sorted(request.concerning)
+        return replace(info, losses=[limited_to(loss, context.prefix, ids) for loss in info.losses])
+    return info
 
 
 def _trial_balance(ledger: Ledger, context: QueryContext, _: object) -> Slices[object]:
@@ -159,6 +173,7 @@ QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any 
     Operations.related_transfers: LedgerQuery(
         lambda ledger, context, params: ledger.queries.related_transfers(params.transfer_id, context.prefix), NO_ACCOUNT
     ),
+    Operations.lineage: LedgerQuery(_lineage, NO_ACCOUNT, lambda request: len(request.concerning)),
     Operations.losses: LedgerQuery(_losses, ALL_ACCOUNTS),
     Operations.period: LedgerQuery(lambda ledger, *_: query_replies.period_lock(ledger), NO_ACCOUNT, lambda _: 0),
 }
