@@ -49,6 +49,10 @@ class ConfigError(RaftpayError):
     """The configuration cannot be used. The message names the key, what was found and what was expected."""
 
 
+class NoClusterError(ConfigError):
+    """No cluster is given, and no cluster file is found in the default places."""
+
+
 class QueryError(RaftpayError):
     """An SQL query cannot be answered, or tries to do more than read. Nothing was read or changed."""
 

@@ -355,3 +355,41 @@ def test_a_replaced_ledger_that_lacks_objects_passes_only_if_seen_to_expire(
     done = run(target, words)
 
     assert (done.exit_code, "expiring" in done.stderr, "differs" in done.stdout) == (code, True, False), done.output
+
+
+ASKING_THE_NODES = ["status", "verify", "expire --keep 35d --dry-run"]
+
+
+def write_cluster_file(more):
+    Path("cluster.toml").write_text(render_local(cluster_id=CLUSTER, ports=[(1, 2)]) + more)
+
+
+@pytest.mark.parametrize("words", ASKING_THE_NODES)
+@table(
+    "more, variables, complaint",
+    {
+        "two identities": ("[tls]\n", {"RAFTPAY_TOKEN": "monitor.secret"}, "two identities"),
+        "two clusters": ("", {"RAFTPAY_ADDRESSES": "127.0.0.1:9"}, "two clusters"),
+        "a mistyped token file": ("[tls]\n", {"RAFTPAY_CERTIFICATE": "montor.token"}, "montor.token"),
+        "a broken cluster file": ("[tsl]\n", {}, "tsl"),
+    },
+)
+def test_a_wrong_setting_does_not_turn_off_the_question_to_the_nodes(
+    target, monkeypatch, words, more, variables, complaint
+):
+    write_cluster_file(more)
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+
+    done = run(target, words)
+
+    assert (done.exit_code, complaint in done.stderr) == (2, True), done.output
+
+
+@pytest.mark.parametrize("words", ASKING_THE_NODES)
+def test_a_machine_with_only_a_copy_of_the_cluster_file_says_that_it_asked_no_node(target, words):
+    write_cluster_file("[tls]\n")
+
+    done = run(target, words)
+
+    assert (done.exit_code, "the nodes were not asked" in done.stderr) == (0, True), done.output
