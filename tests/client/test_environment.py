@@ -98,7 +98,14 @@ def test_the_addresses_may_name_a_standby_beside_the_cluster_of_the_file(monkeyp
     write_cluster_file()
     monkeypatch.setenv("RAFTPAY_ADDRESSES", "127.0.0.1:2,127.0.0.1:9")
 
-    assert arguments_from_env({})["addresses"] == CliSettings().configured_addresses() == ["127.0.0.1:2"]
+    addresses = arguments_from_env({})["addresses"]
+
+    assert (addresses, addresses.cluster_id) == (["127.0.0.1:2", "127.0.0.1:9"], "a")
+    assert arguments_from_env({"addresses": ("127.0.0.1:8", "127.0.0.1:2")})["addresses"] == [
+        "127.0.0.1:2",
+        "127.0.0.1:8",
+    ]
+    assert CliSettings().configured_addresses() == ["127.0.0.1:2"]
 
 
 @pytest.mark.parametrize("token", ["report.secret", ""])
