@@ -6,6 +6,7 @@ import binascii
 import contextlib
 import json
 import subprocess
+from pathlib import Path
 
 import nats.errors
 import pytest
@@ -13,7 +14,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from nats.js import JetStreamContext
 from nats.js.api import RePublish, StreamSource
 
-from raftpay.relay.endpoints import ANSWER_S_MAX, DeliveryError
+from raftpay.errors import ConfigError
+from raftpay.relay.endpoints import ANSWER_S_MAX, DeliveryError, Nats
+from raftpay.relay.jetstream import NatsConnection
 from tests.relay.receivers import Brokers, event, send_all, sender, until
 
 pytestmark = pytest.mark.usefixtures("outside_programs")
@@ -267,3 +270,28 @@ async def test_a_server_may_ask_for_a_certificate_and_a_credentials_file(tmp_pat
         assert await outcome(tmp_path, bus.table("".join(keys))) == "stored"
         for missing in keys:
             assert "no connection" in await outcome(tmp_path, bus.table("".join(keys).replace(missing, "")))
+
+
+def connection_to(url, **settings):
+    """It only checks the settings, and does not connect."""
+    return NatsConnection(Nats(url=url, after="start", **settings), Path(), [], lambda: None)
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize(
+    "url",
+    ["nats://relay:secret@bus.invalid:4222", "nats://127.0.0.1:1,nats://bus.invalid", "nats://localhost@bus.invalid"],
+)
+def test_plain_text_to_another_machine_needs_a_permission(url):
+    with pytest.raises(ConfigError, match="in the clear. Use tls://, or set allow_plaintext = true"):
+        connection_to(url)
+
+    assert connection_to(url, allow_plaintext=True)
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize(
+    "url", ["nats://relay:secret@localhost:4222", "nats://127.0.0.1, nats://[::1]:4222", "tls://bus.invalid:4222"]
+)
+def test_loopback_and_tls_need_no_permission(url):
+    assert connection_to(url)
