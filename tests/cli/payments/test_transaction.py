@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -181,6 +182,23 @@ def test_tail_prints_again_what_its_reader_has_left_in_the_pipe():
         assert tail.stdout.read(1) == b"{"
 
     assert name in [event["account_id"] for event in events("--cursor-file", "at")]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells a socket's writer how much is unread")
+@pytest.mark.parametrize("is_read", [False, True])
+def test_tail_prints_again_only_what_its_reader_has_left_in_a_socket(is_read):
+    assert events("--after", "end", "--cursor-file", "at") == []
+    name = open_account()
+    command = [sys.executable, "-m", "raftpay_cli", "tail", "--json", "--no-follow", "--cursor-file", "at"]
+    reader, writer = socket.socketpair()
+
+    with subprocess.Popen(command, stdout=writer), reader:
+        writer.close()
+        assert reader.recv(1) == b"{"
+        while is_read and reader.recv(4096):
+            pass
+
+    assert (name in [event["account_id"] for event in events("--cursor-file", "at")]) != is_read
 
 
 def test_tail_lets_go_of_its_cursor_file_when_its_reader_has_died():
