@@ -283,7 +283,7 @@ def connection_to(url, **settings):
     ["nats://relay:secret@bus.invalid:4222", "nats://127.0.0.1:1,nats://bus.invalid", "nats://localhost@bus.invalid"],
 )
 def test_plain_text_to_another_machine_needs_a_permission(url):
-    with pytest.raises(ConfigError, match="in the clear. Use tls://, or set allow_plaintext = true"):
+    with pytest.raises(ConfigError, match=r"in the clear\. Use tls://, or set allow_plaintext = true"):
         connection_to(url)
 
     assert connection_to(url, allow_plaintext=True)
