@@ -1,6 +1,7 @@
 """`raftpay reconcile` on a cluster of processes that was restored from a backup older than its last payments."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -122,6 +123,20 @@ def test_a_retried_payment_comes_back_with_its_file_not_beside_it() -> None:
 
     assert (paid.is_good, paid.transfers[TransferFate.AGAIN].first) == (True, ["funds", again.id])
     assert (paid_twice.is_good, paid_twice.transfers[TransferFate.OTHERWISE].first) == (False, [wage.id])
+
+
+def test_a_full_restore_is_not_suspected_of_undoing_a_mistake(processes, tmp_path: Path) -> None:
+    url, config, _ = backed_up(tmp_path)
+    restored = raftpay("restore", "--config", str(config), "--from", url)
+    assert re.search(r"`raftpay open`.*`raftpay admit`", restored.stderr), restored.output
+
+    with LocalCluster(config.parent) as new:
+        new.wait_ready()
+        assert raftpay("open", "--yes", "--config", str(config)).exit_code == ExitCode.OK
+        done = raftpay("reconcile", "--config", str(config), "--old", url, "--apply", "--yes")
+        new.kill_all()
+
+    assert (done.exit_code, "may include mistakes" in done.output) == (ExitCode.OK, False), done.output
 
 
 def test_the_new_ledger_is_not_compared_with_its_own_backup(tmp_path: Path) -> None:
