@@ -41,7 +41,9 @@ def send(
         # them.
         raise OutcomeUnknown(error.args[0], f"{_NOTHING_SENT}: send the same again") from error
     except Rejected as error:
-        raise OutcomeUnknown(error.args[0], f"{_NOTHING_SENT}: correct that, and send the same ids again") from error
+        raise OutcomeUnknown(
+            error.args[0], f"{_NOTHING_SENT}: correct that, and send the same ids again", rejection=error
+        ) from error
     for batch in planned:
         if not is_imported(batch[0]):
             yield from zip(batch, _create(client, batch), strict=True)
@@ -105,7 +107,9 @@ def _ids_in_ledger(client: Client, events: list[Any]) -> set[str]:
     try:
         return {record.id for record in look_up([event.id for event in events]) if record}
     except (NotCommitted, Rejected) as error:
-        raise OutcomeUnknown(error.args[0], "Earlier lines may be in the ledger: send the same again") from error
+        rejection = error if isinstance(error, Rejected) else None
+        advice = "Earlier lines may be in the ledger: send the same again"
+        raise OutcomeUnknown(error.args[0], advice, rejection=rejection) from error
 
 
 def _first_refusal(client: Client, events: list[Any]) -> tuple[int, Outcome[Result]] | None:

@@ -67,6 +67,51 @@ def test_an_id_that_was_given_is_never_said_not_to_have_happened() -> None:
         assert "Run the same command again with --id invoice-7" in failed.stderr
 
 
+LINE = '{"transfer": {"id": "t", "debit_account": "bank", "credit_account": "alice", "amount_minor": 1}}'
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["transfer", "bank", "alice", "12.34", "EUR", "--id", "t"],
+        ["transfer", "bank", "alice", "12.34", "--id", "t"],
+        ["transaction", "create", "--leg", "bank", "alice", "12.34", "--id", "t"],
+        ["transaction", "reverse", "sale", "--id", "t"],
+        ["transaction", "post", "sale", "--id", "t"],
+        ["transaction", "load", "--line", LINE],
+        [
+            "transaction",
+            "load",
+            "--line",
+            LINE.replace("1}", '1, "flags": ["imported"], "timestamp": 1700000000000000000}'),
+        ],
+    ],
+)
+def test_a_request_that_will_never_be_accepted_is_not_to_be_retried(words: list[str]) -> None:
+    with ScriptedNode(lambda _: Fate.INVALID) as node:
+        failed = CliRunner().invoke(root, ["--address", node.address, *words])
+
+    assert failed.exit_code == ExitCode.REFUSED, failed.output
+    assert "an earlier one may" in failed.stderr
+    assert "Running it again will not help until you correct that" in failed.stderr
+
+
+def test_a_rejection_does_not_hide_that_this_run_may_have_paid() -> None:
+    with ScriptedNode(lambda number: Fate.DROP_AFTER if number == 1 else Fate.INVALID) as node:
+        words = ["--address", node.address, "transfer", "bank", "alice", "12.34", "EUR", "--id", "t"]
+        failed = CliRunner().invoke(root, words)
+
+    assert failed.exit_code == ExitCode.OUTCOME_UNKNOWN
+    assert "Correct that first. Run the same command again with --id t" in failed.stderr
+
+
+def test_the_advice_quotes_the_id_for_a_shell() -> None:
+    with ScriptedNode(lambda _: Fate.HOLD_BEFORE) as node:
+        failed = transfer(node, "--id", "order$17")
+
+    assert "Run the same command again with --id 'order$17'" in failed.stderr
+
+
 def test_an_answer_lost_on_the_way_is_asked_for_again_by_itself() -> None:
     with ScriptedNode(lambda number: Fate.DROP_AFTER if number == 1 else Fate.ANSWER) as node:
         words = ["--address", node.address, "account", "create", "alice", "EUR", "--json"]
