@@ -45,9 +45,11 @@ _DECIMAL: Final = re.compile(r"\+?(?=\.?[0-9])([0-9]{0,40})(?:\.([0-9]{0,40}))?"
 # Matches 2026-12-31, 2026-12-31+01:00 or 2026-12-31T09:30:00Z. Group 1 is the date, and group 2 the time with its
 # offset. The offset of a date without a time is dropped.
 _DATE: Final = re.compile(r"([0-9]{4}-[0-9]{2}-[0-9]{2})(?:(T[0-9:.]+(?:Z|[+-][0-9:]+)?)|Z|[+-][0-9]{2}:[0-9]{2})?")
-# Finds the characters that XML must escape or cannot carry.
-_SPECIAL: Final = re.compile('[&<>"\x00-\x1f\ud800-\udfff\ufffe\uffff]')
-_ESCAPED: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;", "\t": "&#9;", "\n": "&#10;", "\r": "&#13;"}
+# Finds the characters that XML must escape or cannot carry, and those that a terminal would obey.
+_SPECIAL: Final = re.compile('[&<>"\x00-\x1f\x7f-\x9f\ud800-\udfff\ufffe\uffff]')
+_ESCAPED: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;"} | {
+    chr(code): f"&#{code};" for code in (*b"\t\n\r", *range(0x7F, 0xA0))
+}
 
 
 def refuse(code: str, fields: Fields, path: str, expected: str) -> NoReturn:
