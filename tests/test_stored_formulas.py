@@ -40,7 +40,12 @@ def test_the_content_of_an_iso_message():
     message = IsoMessage(LedgerClock(1_800_000_000 * 10**9, 0))
     data = pain001(Payment("E1"), Payment("E2", amount="2.50", text="rent"))
 
-    assert len(list(message.read(io.BytesIO(data if isinstance(data, bytes) else data.encode())))) == 2
+    claims = [payment.target_id for payment, _ in message.read(io.BytesIO(data))]
+
+    assert claims == [
+        "iso:DE89370400440532013000:30b48eb4c1cb81ed:39179076",
+        "iso:DE89370400440532013000:f150b5c09551d84c:55692292",
+    ]
     assert message.content == "a4bffa42a82da8535c71d18b3641d352"
     assert message.order_record_id(0) == "iso:DE89370400440532013000:5b139437f9247cf3"
 

@@ -7,10 +7,11 @@ import pytest
 from raftpay.ledger import Account, CreateAccounts, CreateTransfers, Transfer
 from raftpay.payment_files import first_build
 from tests.payment_files.back_office import DAY_NS, HEADER, new_run
+from tests.payment_files.iso20022.messages import Payment, pain001
 from tests.payment_files.scripted_node import Fate
 from tests.releases.table import RELEASES, unpack
 
-FIRST_BUILD, V0_2, V0_11, V0_12 = "a4edf80", "a623c7f", "cf39f39", "696951d"
+FIRST_BUILD, V0_2, V0_11, V0_12, V0_13 = "a4edf80", "a623c7f", "cf39f39", "696951d", "011342a"
 LINES = ["firm,ann,1.00,EUR,Wage\n", "firm,bob,2.00,EUR,Wage\n", "firm,cho,4.00,EUR,März\n"]
 PLAIN = HEADER + "".join(LINES)
 NEW = new_run("december", "credit_account")
@@ -60,6 +61,33 @@ def test_a_file_with_ids_or_a_key_that_0_12_0_began_is_finished(office, pay_then
 
     assert [office.pay(None, *now), office.pay(None, *now)] == [0, 6]
     assert office.has("ann", "bob", "cho") == [1, 2, 4]
+
+
+def order(*payees, message_id="M1", date="2026-01-05"):
+    payments = (Payment(payee, payee, "1.00", debtor="firm", date=date) for payee in payees)
+    return pain001(*payments, message_id=message_id).decode()
+
+
+@pytest.mark.parametrize("paid_count", [1, pytest.param(3, marks=pytest.mark.medium)], ids=["begun", "paid"])
+def test_an_order_of_0_13_0_is_finished_and_no_other_export_pays_it_again(office, pay_then, paid_count):
+    pay_then(V0_13, order("ann", "bob", "cho"), paid_count=paid_count)
+
+    for export in (order("cho", "bob", "ann", message_id="M2"), order("poor", "ann", message_id="M2")):
+        assert office.pay(export) == 2
+        assert "with the MsgId M1" in office.said
+    assert office.pay(order("ann", "bob", "cho")) == (0 if paid_count == 1 else 6)
+    assert office.has("ann", "bob", "cho") == [1, 1, 1]
+    assert office.pay(order("poor", message_id="M2")) == 0
+    assert office.pay(order("ann", "bob", message_id="M3", date="2026-01-06")) == 0
+
+
+def test_0_13_0_pays_an_order_of_this_release_neither_again_nor_under_a_new_message_id(office, pay_then):
+    assert office.pay(order("ann", "bob", "cho")) == 0
+    office.node.created[:] = office.node.created[-3:]
+
+    for message_id in ("M1", "M2"):
+        pay_then(V0_13, order("ann", "bob", "cho", message_id=message_id), paid_count=3)
+    assert office.has("ann", "bob", "cho") == [1, 1, 1]
 
 
 def test_keys_that_0_12_0_has_read_in_another_encoding_are_not_paid_again(office, pay_then):

@@ -23,7 +23,8 @@ async def post_message(call: ApiCall, body: bytes) -> bytes:
 
     The reply is a pain.002 or pacs.002 with the status of each payment. With 200 every status is final, but some
     payments may be refused. A message is paid only once, even if it is sent again through any gateway or through
-    `raftpay pay`.
+    `raftpay pay`. A payment of a pain.001 is rejected (DUPL) if another message has paid the same accounts,
+    EndToEndId, amount and date.
     """
     if call.is_repeat:
         # A repeat (a write that is sent again after a data loss) does not spend the ids that are refused. But a

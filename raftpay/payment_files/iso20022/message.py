@@ -12,8 +12,9 @@ from the message alone, so they are the same on every machine and through every 
     pacs.004    return:DIGEST of the original payment and RtrId
 
 A pain.001's own payment ids are not used, because programs repeat EndToEndIds and generate new UETRs at each export.
+Instead, each payment has a *claim*, whose id follows from its accounts, EndToEndId, amount and date (claims.py).
 
-If a payment can expire, its transfer carries the expiry time in `timestamp` until `submission.send` removes it.
+Until `submission.send` removes them, a transfer carries its claim's id in `target_id`, and its expiry in `timestamp`.
 
 Errors carry ISO 20022's reason codes: FF01 (invalid format), CH21 (a required element is missing), AM03 (currency),
 AM10 (control sum), AM18 (number of payments), DT01 (date) and DUPL (duplicate payment).
@@ -54,6 +55,8 @@ from raftpay.protocol import LedgerClock
 PAYMENTS_MAX: Final = 99_999_999
 # A pain.001's MsgId is recorded once for each debtor account, up to this many, so that the records fit in one request.
 DEBTORS_MAX: Final = 1000
+# This many payments of a pain.001 are searched for among those that were made without claims.
+_SAMPLES_MAX: Final = 10
 ID_PREFIX: Final = "iso:"
 TX_PREFIX: Final = "tx:"
 # A payment's date may lie at most this long before the message's creation time.
@@ -124,6 +127,8 @@ class IsoMessage:
         self.debtors: dict[str, None] = {}
         # The first DEBTORS_MAX payment returns of a pacs.004 message. They are kept to look up the accounts they debit.
         self.returns: list[Transfer] = []
+        # The first payments of a pain.001 that have an EndToEndId, each with its execution date.
+        self.samples: list[tuple[Transfer, str]] = []
         # The ids under which the ledger records the message's MsgId.
         self.record_ids: list[str] = []
         # The latest execution date of a pain.001, like 2026-12-31, or "" for other messages.
@@ -141,12 +146,14 @@ class IsoMessage:
         self._content = blake2b(digest_size=16)
         # The sum of a hash of each payment of a pain.001. Unlike `_content`, it ignores the MsgId and their order.
         self._payment_hash_sum = 0
-        self._has_end_to_end_id = False
+        # The first EndToEndId, which others may share, and how often each payment with it or with none has occurred.
+        self._first_end_to_end_id = ""
+        self._occurrences = Counter[str]()
         self._message_tally = _Tally()
         self._block_tally = _Tally()
         self._block_number = 0
-        # The current PmtInf block's id, debtor account and future due date, which apply to all its payments.
-        self._block_values = ("", "", "")
+        # The current PmtInf block's id, debtor account, future due date and execution date.
+        self._block_values = ("", "", "", "")
         self._repeats = _Repeats()
 
     @property
@@ -168,7 +175,7 @@ class IsoMessage:
         `attempt` counts the earlier messages with these payments. Other messages get None, because their payments have
         ids of their own. So does a lone payment without an EndToEndId, as nothing suggests that an equal one is a copy.
         """
-        if self.layout.kind != ORDER or (self.count == 1 and not self._has_end_to_end_id):
+        if self.layout.kind != ORDER or (self.count == 1 and not self._first_end_to_end_id):
             return None
         return (
             f"{ID_PREFIX}{min(self.debtors)}:{digest(f'payments {self._payment_hash_sum} {self.day} {attempt}')[:16]}"
@@ -254,7 +261,6 @@ class IsoMessage:
         if kind == ORDER:
             payment_hash = blake2b(f"{content}{identifiers.end_to_end_id}".encode(), digest_size=16)
             self._payment_hash_sum += int.from_bytes(payment_hash.digest())
-            self._has_end_to_end_id |= identifiers.end_to_end_id != values.NOT_PROVIDED
         # Only in a pain.001 may different payments share an identifier. In other messages it is the transfer's id, so
         # the content is left out, and any repetition counts.
         self._repeats.see(_identity(kind, transfer, identifiers), content if kind == ORDER else "")
@@ -266,12 +272,34 @@ class IsoMessage:
         """Convert a payment of a pain.001."""
         if not self._block_tally.count:
             self._begin_block(block)
-        block_id, debtor, due = self._block_values
+        block_id, debtor, due, day = self._block_values
         if block.get("DbtrAcct/Ccy", currency) != currency:
             refuse("AM03", fields, "Amt/InstdAmt@Ccy", f"that of the debtor account, {block['DbtrAcct/Ccy'][:3]}")
         payment_id = f"{self.record_ids[0]}:{self.count + 1}"
         identifiers = PaymentIdentifiers(payment_id, self._block_number, block_id, *_payment_ids(fields), due)
-        return _credit_transfer(identifiers, debtor, fields, amount, currency), identifiers
+        transfer = _credit_transfer(identifiers, debtor, fields, amount, currency)
+        if identifiers.end_to_end_id != values.NOT_PROVIDED:
+            self._first_end_to_end_id = self._first_end_to_end_id or identifiers.end_to_end_id
+            if len(self.samples) < _SAMPLES_MAX:
+                self.samples.append((transfer, day))
+        elif values.read_number(self.parser.header, "GrpHdr/NbOfTxs") == 1:
+            # Nothing suggests that a lone payment without an EndToEndId is a copy of an equal one.
+            return transfer, identifiers
+        return replace(transfer, target_id=self._claim_id(transfer, identifiers.end_to_end_id, day)), identifiers
+
+    def _claim_id(self, payment: Transfer, end_to_end_id: str, day: str) -> str:
+        """Return the id of a payment's claim. Ledgers store it, so the formula must not change."""
+        # Without an EndToEndId, only the text tells two equal payments apart.
+        text = payment.reference if end_to_end_id == values.NOT_PROVIDED else ""
+        key = digest(f"{payment.credit_account}\0{end_to_end_id}\0{payment.amount}\0{payment.currency}\0{day}\0{text}")
+        prefix = f"{ID_PREFIX}{payment.debit_account}:"
+        if end_to_end_id in (values.NOT_PROVIDED, self._first_end_to_end_id):
+            # Equal payments of one message are all meant, so each gets a claim of its own.
+            self._occurrences[prefix + key] += 1
+            if (occurrence := self._occurrences[prefix + key]) > 1:
+                key = digest(f"{key} {occurrence}")
+        # Nodes reserve ids of this form for the account's owner. The eight digits make a collision less likely.
+        return f"{prefix}{key[:16]}:{int(key[16:], 16) % 10**8:08}"
 
     def _begin_block(self, block: Fields) -> None:
         """Read the values that all payments of a pain.001's block share."""
@@ -281,8 +309,9 @@ class IsoMessage:
         debtor = read_account(block, "DbtrAcct")
         # Since version 8, the execution date is in a child element, as a date or as a time.
         date_path = next((path for path in ("ReqdExctnDt/Dt", "ReqdExctnDt/DtTm") if path in block), "ReqdExctnDt")
-        self._block_values = (read_id(block, "PmtInfId", is_required=True), debtor, self._future_date(block, date_path))
+        block_id, due = read_id(block, "PmtInfId", is_required=True), self._future_date(block, date_path)
         day = self.parser.header["GrpHdr/CreDtTm"] if block[date_path].startswith(_AT_ONCE) else block[date_path]
+        self._block_values = (block_id, debtor, due, day[:_DATE_LENGTH])
         self.day = max(self.day, day[:_DATE_LENGTH])
         self._block_number += 1
         if self._try_add_debtor(debtor):

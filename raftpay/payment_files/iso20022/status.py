@@ -26,9 +26,10 @@ from raftpay.payment_files.forms import RejectionReason
 from raftpay.payment_files.ids import digest
 from raftpay.payment_files.iso20022 import values
 from raftpay.payment_files.iso20022.message import IsoMessage, PaymentIdentifiers
-from raftpay.payment_files.iso20022.submission import EXPIRED
+from raftpay.payment_files.iso20022.submission import CLAIM_REFUSED, DUPLICATE, EXPIRED
 from raftpay.payment_files.iso20022.values import optional
 from raftpay.payment_files.iso20022.xml_parser import ORDER, MessageError
+from raftpay.payment_files.register import FILES, RUNS
 
 PAID: Final = "ACSC"
 REFUSED: Final = "RJCT"
@@ -52,13 +53,29 @@ _SEND_AGAIN: Final = "It may have been paid. Send this message again, unchanged:
 # This advice says "never sent" instead of "never paid". A replacement for the refused payment may have been sent and
 # then lost in a recovery, and `raftpay reconcile` would bring it back.
 _IN_A_NEW_MESSAGE: Final = (
-    "If it is still owed, and was never sent under other ids, fix the cause and send this payment alone with a new "
-    "MsgId and new ids"
+    "If it is still owed, and was never sent under other ids, fix the cause and send it with a new MsgId: in a "
+    "pain.001 with the same EndToEndId, and otherwise alone and with new ids"
 )
+_CLAIM_REASONS: Final = {
+    DUPLICATE: RejectionReason(
+        "duplicate_payment",
+        "DUPL",
+        "Another message has paid the same accounts, EndToEndId, amount and date, and that payment stands. Only if "
+        "this is a further payment, send it with a new MsgId and a new EndToEndId",
+    ),
+    CLAIM_REFUSED: RejectionReason(
+        "not_recorded",
+        "NARR",
+        f"The ledger could not record it in {FILES} and {RUNS}. It was not paid. When an operator has seen to it that "
+        "both are open, send it with a new MsgId and a new EndToEndId",
+    ),
+}
 
 
 def rejection_reason(number: int) -> RejectionReason:
     """Explain the ledger's result `number` to the message's sender, with an ISO 20022 status reason code and advice."""
+    if number in _CLAIM_REASONS:
+        return _CLAIM_REASONS[number]
     result = _R(number)
     if result is EXPIRED:
         advice = "If it is still wanted, send it alone with a new MsgId, new ids and a later expiry time"

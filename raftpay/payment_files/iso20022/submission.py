@@ -9,11 +9,12 @@ DIGEST is a hash of the MsgId, and CONTENT a hash of the payments. The arrow poi
     iso:ACCOUNT:DIGEST        -> CONTENT KIND MSGID    written before the first payment; other content is refused (DU01)
     iso:ACCOUNT:DIGEST:done                            every payment's status is final; has the execution date
     iso:ACCOUNT:PAYMENTS      -> RECORD_ID MSGID       written with the first; PAYMENTS hashes a pain.001's payments and
-                                                       date, so that a second export with a new MsgId is refused (DU01)
+                                                       date. Unless it has claims, a second export is refused (DU01)
+    iso:ACCOUNT:HASH:DIGITS   -> PAYMENT_ID            the claim of one payment of a pain.001, see claims.py
 
 The status RJCT (rejected) tells the sender to pay in a new message, so a rejected payment must never succeed later.
-Therefore it is never retried under another id. And the id of an expired payment is made unusable, in case an earlier
-request with that payment is still in flight. Until `send`, a transfer's `timestamp` holds its expiry time, or 0.
+Therefore it is never retried under another id. And the id of an expired or duplicate payment is made unusable, in case
+another request with that payment is still in flight.
 """
 
 import itertools
@@ -23,22 +24,22 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raftpay.client import AsyncClient, new_id
+from raftpay.client import AsyncClient, Outcome, Outcomes, new_id
 from raftpay.errors import OutcomeUnknown, Rejected
 from raftpay.ledger import Account, CreateTransferResult, Transfer, TransferFlag, TransferQuery, TransferRecord
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 from raftpay.payment_files.iso20022 import values
+from raftpay.payment_files.iso20022.claims import DAY, DONE, HAS_CLAIMS, check_not_paid_without_claims, with_claims
 from raftpay.payment_files.iso20022.message import ID_PREFIX, TX_PREFIX, IsoMessage, message_digest
 from raftpay.payment_files.iso20022.xml_parser import ORDER, MessageError
 from raftpay.payment_files.register import CURRENCY, DAY_NS, FILES, RUNS, moment, register_record
 
-_DONE: Final = ":done"
-# The metadata key under which the done record has the message's latest execution date.
-_DAY: Final = "execution_date"
 _R: Final = CreateTransferResult
-# The ledger's result for the id of an expired payment, which `_spend_expired` uses up by voiding a nonexistent hold.
-# Messages contain no holds, so this result always means that the payment expired.
+# The ledger's result for an id that `_spend` has used up. Messages contain no holds, so it has no other cause.
 EXPIRED: Final = _R.PENDING_TRANSFER_NOT_FOUND
+# The results, which the ledger never uses, of a payment whose claim another has, or whose claim the ledger has refused.
+DUPLICATE: Final = 253
+CLAIM_REFUSED: Final = 252
 # The shortest deadline for a request, even if a payment is about to expire. With less, no answer could arrive in time.
 _ATTEMPT_S_MIN: Final = 1.0
 
@@ -81,30 +82,32 @@ async def _write_records(client: AsyncClient, message: IsoMessage, deadline_s: f
     """Write the MsgId's records, all or none, and read them back to learn which message owns the MsgId."""
     # This lookup serves as an access check: it fails unless the caller's token covers all debtor accounts.
     await client.lookup_accounts(list(message.debtors), deadline_s=deadline_s)
+    await check_not_paid_without_claims(client, message, deadline_s)
     await open_register(client, deadline_s=deadline_s)
     # Only a pain.001 can have several records: one for each debtor account, up to DEBTORS_MAX. Its payments' ids
     # contain the first debtor, so they change if it is resent without that debtor. The other records then keep it from
     # paying again.
     ids = message.record_ids
     reference = f"{message.content} {message.layout.kind} {message.id}"
-    # Add metadata, which the payments need too, so that a cluster without it refuses before recording the MsgId.
-    last = replace(register_record(ids[-1], reference), metadata={"message_id": message.id})
-    id_records = [*(register_record(record_id, reference) for record_id in ids[:-1]), last]
+    metadata = {"message_id": message.id} | ({HAS_CLAIMS: "true"} if message.layout.kind == ORDER else {})
+    id_records = [register_record(record_id, reference, names=metadata) for record_id in ids]
     for attempt in itertools.count():
         order_id = message.order_record_id(attempt)
         # The order's record comes last. A frozen register spends the first id of the chain, and a new MsgId must help.
-        *linked, end = [*id_records, register_record(order_id, f"{ids[0]} {message.id}")] if order_id else id_records
+        order_records = [register_record(order_id, f"{ids[0]} {message.id}", names=metadata)] if order_id else []
+        *linked, end = id_records + order_records
         chain = [*(replace(record, flags=TransferFlag.LINKED) for record in linked), end]
         outcomes = await client.create_transfers(chain, deadline_s=deadline_s)
         done, *records = await client.lookup_transfers(
-            [ids[0] + _DONE, *ids], read="linearizable", deadline_s=deadline_s
+            [ids[0] + DONE, *ids], read="linearizable", deadline_s=deadline_s
         )
         if any(records) or order_id is None:
             break
         (earlier,) = await client.lookup_transfers([order_id], read="linearizable", deadline_s=deadline_s)
         if earlier is None:
             break
-        await _check_all_rejected(client, earlier, message.count, deadline_s)
+        if HAS_CLAIMS not in earlier.metadata:
+            await _check_all_rejected(client, earlier, message.count, deadline_s)
     # The record describes this very message, whether it was written just now or earlier.
     if records[0] is not None and records[0].reference == reference:
         if done is not None:
@@ -132,7 +135,7 @@ async def _check_all_rejected(
 ) -> None:
     """Raise MessageError unless the earlier message, whose payments `order` records, has rejected them all."""
     record_id, _, message_id = order.reference.partition(" ")
-    (done,) = await client.lookup_transfers([record_id + _DONE], read="linearizable", deadline_s=deadline_s)
+    (done,) = await client.lookup_transfers([record_id + DONE], read="linearizable", deadline_s=deadline_s)
     may_have_paid = done is None
     numbers = iter(range(1, payment_count + 1))
     while not may_have_paid and (
@@ -154,7 +157,7 @@ def _check_day(message: IsoMessage, done: TransferRecord) -> None:
     It is probably next month's wages with a reused MsgId. They would be reported as paid, although no money moves.
     """
     # An old record has no execution date. Use the day after completion, which is late enough in any time zone.
-    day = done.metadata.get(_DAY) or moment(done.timestamp + DAY_NS).split()[0]
+    day = done.metadata.get(DAY) or moment(done.timestamp + DAY_NS).split()[0]
     if message.day > day:
         raise MessageError(
             "DU01",
@@ -169,8 +172,8 @@ async def finish(client: AsyncClient, message: IsoMessage, *, deadline_s: float 
 
     Raises ClientError, for instance if the ledger was restored meanwhile and may have lost some of the payments.
     """
-    done_id = message.record_ids[0] + _DONE
-    metadata = {_DAY: message.day} if message.day else None
+    done_id = message.record_ids[0] + DONE
+    metadata = {DAY: message.day} if message.day else None
     await client.create_transfer(replace(register_record(done_id), metadata=metadata), deadline_s=deadline_s)
     (done,) = await client.lookup_transfers([done_id], read="linearizable", deadline_s=deadline_s)
     return done.timestamp if done else 0
@@ -181,9 +184,11 @@ async def send(client: AsyncClient, payments: Sequence[Transfer], *, deadline_s:
 
     Raises like `AsyncClient.create_transfers`. Calling it again with the same payments is always safe.
     """
-    # Only the returns of a pacs.004 have a target, and a message never mixes them with other payments.
-    if payments[0].target_id:
+    # A message never mixes returns, payments with claims, and other payments.
+    if payments[0].flags & TransferFlag.REVERSAL:
         payments = await _with_originals(client, payments, deadline_s)
+    elif payments[0].target_id:
+        return await _send_with_claims(client, payments, deadline_s)
     if any(payment.timestamp for payment in payments):
         until_expiry_s = await _spend_expired(client, payments, deadline_s)
         # Shorten the deadline, so that the client stops retrying when the next payment expires.
@@ -193,36 +198,58 @@ async def send(client: AsyncClient, payments: Sequence[Transfer], *, deadline_s:
     outcomes = await client.create_transfers(payments, deadline_s=deadline_s)
     if outcomes.are_ok:
         return outcomes.numbers
-    results = bytearray(outcomes.numbers)
-    for index, outcome in outcomes.refused():
-        payment = payments[index]
-        is_id_ambiguous = payment.id.startswith(TX_PREFIX) or values.RETURN_MESSAGE_ID in (payment.metadata or {})
-        if outcome.result is _R.EXISTS_WITH_DIFFERENT_METADATA and not is_id_ambiguous:
-            # Count this as paid: exporting a pain.001 again can change the UETRs in the metadata. That does not apply
-            # to ids derived from a TxId, because banks reuse TxIds for different payments, nor to a return without
-            # an RtrId.
-            results[index] = _R.EXISTS
-        elif outcome.result is _R.ID_ALREADY_FAILED and outcome.reason is not None:
-            results[index] = outcome.reason
-    return bytes(results)
+    return bytes(map(_result_of, payments, outcomes, strict=True))
 
 
-async def _spend_expired(client: AsyncClient, payments: Sequence[Transfer], deadline_s: float | None) -> float:
-    """Make the ids of expired, unpaid payments permanently unusable. Return the seconds until the next payment expires.
+def _result_of(payment: Transfer, outcome: Outcome[CreateTransferResult]) -> int:
+    is_id_ambiguous = payment.id.startswith(TX_PREFIX) or values.RETURN_MESSAGE_ID in (payment.metadata or {})
+    if outcome.result is _R.EXISTS_WITH_DIFFERENT_METADATA and not is_id_ambiguous:
+        # Count this as paid: exporting a pain.001 again can change the UETRs in the metadata. That does not apply to
+        # ids derived from a TxId, because banks reuse TxIds for different payments, nor to a return without an RtrId.
+        return _R.EXISTS
+    return outcome.reason or outcome.result
+
+
+async def _send_with_claims(client: AsyncClient, payments: Sequence[Transfer], deadline_s: float | None) -> bytes:
+    outcomes = await client.create_transfers(list(with_claims(payments)), deadline_s=deadline_s)
+    if outcomes.are_ok:
+        return outcomes.numbers[1::2]
+    results = [_result_of(payment, outcomes[2 * index + 1]) for index, payment in enumerate(payments)]
+    if blocked := [index for index, result in enumerate(results) if result == _R.LINKED_EVENT_FAILED]:
+        # This also reveals a payment that was refused before, or was made without its claim.
+        voids = await _spend(client, [payments[index].id for index in blocked], deadline_s, sent_before=True)
+        for index, void in zip(blocked, voids, strict=True):
+            results[index] = _R.EXISTS if void.result.wire_name.startswith("exists") else void.reason or EXPIRED
+            if results[index] == EXPIRED and not outcomes[2 * index].result.wire_name.startswith("exists"):
+                results[index] = CLAIM_REFUSED
+    return bytes(DUPLICATE if result == EXPIRED else result for result in results)
+
+
+async def _spend(
+    client: AsyncClient, ids: Sequence[str], deadline_s: float | None, *, sent_before: bool = False
+) -> Outcomes[CreateTransferResult]:
+    """Make those of the ids that are unused permanently unusable.
 
     Each id is used to void a hold that does not exist. Any payer may try that, and the ledger remembers the refused id.
     """
+    voids = [Transfer(id_, "", "", None, flags=TransferFlag.VOID_PENDING, target_id=new_id()) for id_ in ids]
+    outcomes = await client.create_transfers(voids, deadline_s=deadline_s, sent_before=sent_before)
+    for id_, outcome in zip(ids, outcomes, strict=True):
+        name = outcome.result.wire_name
+        if outcome.result not in (EXPIRED, _R.ID_ALREADY_FAILED) and not name.startswith("exists"):
+            raise Rejected(f"{id_} must not be paid, but the ledger cannot record that: {name}")
+    return outcomes
+
+
+async def _spend_expired(client: AsyncClient, payments: Sequence[Transfer], deadline_s: float | None) -> float:
+    """Spend the ids of expired, unpaid payments. Return the seconds until the next payment expires."""
     waiting = [payment for payment in payments if payment.timestamp]
     while waiting:
         now = (await client.clock(read="linearizable", deadline_s=deadline_s)).time
         expired = [payment.id for payment in waiting if payment.timestamp < now]
         if not expired:
             return (min(payment.timestamp for payment in waiting) - now) / 1e9
-        voids = [Transfer(id_, "", "", None, flags=TransferFlag.VOID_PENDING, target_id=new_id()) for id_ in expired]
-        for void, outcome in zip(voids, await client.create_transfers(voids, deadline_s=deadline_s), strict=True):
-            name = outcome.result.wire_name
-            if outcome.result not in (EXPIRED, _R.ID_ALREADY_FAILED) and not name.startswith("exists"):
-                raise Rejected(f"{void.id} has expired, but the ledger cannot record that: {name}")
+        await _spend(client, expired, deadline_s)
         waiting = [payment for payment in waiting if payment.timestamp >= now]
     return math.inf
 

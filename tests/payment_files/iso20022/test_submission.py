@@ -24,6 +24,7 @@ from tests.payment_files.iso20022.back_office import Office
 from tests.payment_files.iso20022.messages import ANN, UETRS, Payment, pacs004, pacs008, pain001, statuses, valid
 from tests.payment_files.scripted_node import Fate, ScriptedNode
 from tests.server.tls_cluster import level, running
+from tests.tables import table
 
 cluster = own_cluster
 
@@ -133,14 +134,100 @@ def test_an_order_that_is_exported_again_with_a_new_message_id_is_not_paid_again
     payments = office.payment("E1"), office.payment("E2", debtor=office.poor)
     office.post(pain001(*payments))
 
-    assert office.pay(pain001(*payments, message_id="M2")) == 2
-    assert "with the MsgId M1" in office.said
-    assert office.post(pain001(*reversed(payments), message_id="M3"))[0].reason == "DU01"
+    assert office.pay(pain001(*payments, message_id="M2")) == 1
+    assert "duplicate_payment" in office.said
+    assert statuses(office.post(pain001(*payments[::-1], message_id="M3"))[0].xml) == ["RJCT", "RJCT AM04", "RJCT DUPL"]
     assert office.received() == 1000
 
     assert statuses(office.post(pain001(*payments))[0].xml) == ["PART", "ACSC", "RJCT AM04"]
-    further = pain001(office.payment("E3"), office.payment("E4", debtor=office.poor), message_id="M2")
+    further = pain001(office.payment("E3"), office.payment("E4", debtor=office.poor), message_id="M4")
     assert (office.post(further)[0].created, office.received()) == (1, 2000)
+
+
+@table(
+    "export, answer",
+    {
+        "an account is corrected": ("E1 E2 E3", "DUPL AM04 ACSC"),
+        "reordered": ("E3 E2 E1", "ACSC AM04 DUPL"),
+        "shorter": ("E1", "DUPL"),
+        "longer": ("E0 E1 E3 E4", "ACSC DUPL ACSC ACSC"),
+    },
+)
+def test_a_corrected_order_pays_only_what_is_new_and_each_order_keeps_its_answer(office, export, answer):
+    poor = office.payment("E2", debtor=office.poor)
+    order = pain001(office.payment("E1"), poor, office.payment("E3", creditor="typo"))
+    payments = (poor if each == "E2" else office.payment(each, text="reworded") for each in export.split())
+    corrected = pain001(*payments, message_id="M2")
+    (first,) = office.post(order)
+
+    assert office.pay(corrected) == 1
+
+    assert [each.split()[-1] for each in statuses(office.answer())[1:]] == answer.split()
+    assert [each.xml for each in office.post(order, corrected)] == [first.xml, office.answer()]
+    assert office.received() == 1000 * (1 + answer.count("ACSC"))
+
+
+def test_a_duplicate_is_called_so_although_its_debtor_has_no_money_left(office):
+    office.create(Transfer(f"fund-{office.poor}", office.firm, office.poor, 1000))
+    payment = office.payment("E1", debtor=office.poor)
+
+    answers = [statuses(office.post(pain001(payment, message_id=each))[0].xml)[1] for each in ("M1", "M2")]
+
+    assert answers == ["ACSC", "RJCT DUPL"]
+
+
+def test_an_exporter_that_counts_from_1_in_every_file_is_paid(office):
+    changes = [{}, {"amount": "11"}, {"date": "2026-01-06"}, {"creditor": office.poor}, {"debtor": office.poor}]
+
+    for number, change in enumerate(changes):
+        assert office.post(pain001(office.payment("1", **change), message_id=f"M{number}"))[0].status == "ACSC"
+
+
+@pytest.mark.parametrize("shared_id", ["NOTPROVIDED", "wages"])
+def test_payments_without_ids_of_their_own_are_paid_as_often_as_one_order_has_them(office, shared_id):
+    texts = ["rent"] * 3 if shared_id == "NOTPROVIDED" else ["May", "June", "July"]
+    payments = [office.payment(shared_id, text=text) for text in texts]
+
+    assert office.post(pain001(*payments[:2]))[0].status == "ACSC"
+    assert statuses(office.post(pain001(*payments, message_id="M2"))[0].xml)[1:] == ["RJCT DUPL", "RJCT DUPL", "ACSC"]
+
+
+def test_a_payment_keeps_its_status_if_its_unfinished_order_comes_with_other_dates(office):
+    office.post(pain001(office.payment("E1")))
+    order = pain001(*map(office.payment, ("E1", "E2")), office.payment("E3", date="2999-01-01"), message_id="M2")
+    office.post(order)
+
+    (answer,) = office.post(order.replace(b"<Dt>2026-01-05", b"<Dt>2026-01-06").replace(b"2999", b"2026"))
+
+    assert (statuses(answer.xml), office.received()) == (["PART", "RJCT DUPL", "ACSC", "ACSC"], 3000)
+
+
+def test_a_payment_that_a_frozen_register_has_refused_is_not_called_a_duplicate(office):
+    order = pain001(office.payment("E1", date="2999-01-01"))
+    office.post(order)
+    order = order.replace(b"2999", b"2026")
+    with Client(office.addresses) as client:
+        assert client.operate(OperatorAction.FREEZE, FILES)
+        (refused,) = office.post(order)
+        assert client.operate(OperatorAction.UNFREEZE, FILES)
+
+    assert statuses(refused.xml) == statuses(office.post(order)[0].xml) == ["RJCT", "RJCT NARR"]
+    assert b"a new EndToEndId" in refused.xml
+    assert office.received() == 0
+
+
+def test_the_largest_batch_has_room_for_the_claims(office):
+    order = pain001(*(office.payment(f"E{number}") for number in range(4096)))
+
+    assert (office.pay(order, "--batch", "8190"), office.received()) == (0, 4096 * 1000)
+
+
+def test_of_overlapping_orders_at_once_each_payment_is_made_by_one(office):
+    payments = [office.payment(f"E{number}") for number in range(6)]
+
+    answers = office.post(*(pain001(*payments[first : first + 3], message_id=f"M{first}") for first in range(4)))
+
+    assert (sum(statuses(each.xml)[1:].count("ACSC") for each in answers), office.received()) == (6, 6000)
 
 
 def test_of_two_exports_at_once_one_is_paid(office):
@@ -156,7 +243,8 @@ def test_an_order_that_was_rejected_entirely_may_be_exported_again_until_it_is_p
     assert [answer("M1"), answer("M2")] == [["RJCT", "RJCT AM04"]] * 2
     office.create(Transfer(f"fund-{office.poor}", office.firm, office.poor, 5000))
 
-    assert [answer("M3"), answer("M4"), answer("M3")] == [["ACSC", "ACSC"], ["RJCT DU01"], ["ACSC", "ACSC"]]
+    assert [answer("M3"), answer("M4"), answer("M3")] == [["ACSC", "ACSC"], ["RJCT", "RJCT DUPL"], ["ACSC", "ACSC"]]
+    assert answer("M1") == ["RJCT", "RJCT AM04"]
     assert office.received() == 1000
 
 
@@ -171,7 +259,7 @@ def test_an_order_that_a_frozen_register_has_refused_is_paid_once_under_a_new_me
         assert client.operate(OperatorAction.UNFREEZE, FILES)
 
     assert refused == answer("M1") == ["RJCT NARR"]
-    assert [answer("M2"), answer("M3")] == [["ACSC", "ACSC"], ["RJCT DU01"]]
+    assert [answer("M2"), answer("M3")] == [["ACSC", "ACSC"], ["RJCT", "RJCT DUPL"]]
     assert office.received() == 1000
 
 
@@ -281,6 +369,8 @@ async def test_a_limited_token_pays_messages_from_its_accounts_and_cannot_touch_
             assert statuses(first.xml) == ["PART", "ACSC", "RJCT AM04"]
             assert [(await pay_message(own, each)).xml for each in (shop, admin)] == [first.xml] * 2
             assert (await pay_message(own.replace(b"E2", b"E3"), shop)).reason == "DU01"
+            again = await pay_message(own.replace(b"M1", b"M9"), shop)
+            assert statuses(again.xml) == ["RJCT", "RJCT DUPL", "RJCT AM04"]
 
             with pytest.raises(Rejected):
                 await pay_message(pain001(Payment("E", debtor="shop"), Payment("E", debtor="a"), message_id="2"), shop)
@@ -330,7 +420,7 @@ async def test_a_limited_token_learns_why_it_may_not_debit_an_account_of_its_mes
         assert (await pay_message(order, admin)).status == "ACSC"
 
 
-HOSTILE = '=1+1 <b>&"\x00\x1b\r\n'
+HOSTILE = '=1+1 <b>&"\x00\x1b\x9b\x7f\r\n'
 
 
 def booked(office):
@@ -366,7 +456,8 @@ def test_an_independent_reader_gets_the_same_sums_from_a_camt_statement(office):
         ]
         assert (signed[0], sum(signed[1]), len(signed[1])) == ([0, balance], balance, PAGE_TRANSFERS + 1)
         assert [first.findtext(f".//{name}") for name in ("EndToEndId", "UETR", "IBAN")] == ["INV-7", UETRS[40], ANN]
-        assert second.findtext(".//Ustrd") == '=1+1 <b>&"\ufffd\ufffd\r\n'
+        assert second.findtext(".//Ustrd") == '=1+1 <b>&"\ufffd\ufffd\x9b\x7f\r\n'
+        assert "\x9b" not in data.decode()
         assert json.loads(second.findtext("AddtlTxInf")) == {"order": "=7", "uetr": "none"}
 
 
