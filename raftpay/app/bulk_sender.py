@@ -13,7 +13,8 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from raftpay.app.import_checks import check_import, is_imported
+from raftpay.app.disk_dict import DiskDict
+from raftpay.app.import_checks import StoredTimes, check_import, is_imported
 from raftpay.app.requests import Event, TransactionSettlement
 from raftpay.client import Client, Outcome, TransactionOutcome
 from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
@@ -26,16 +27,36 @@ _NOTHING_SENT: Final = "This run has sent nothing, but lines of an earlier one m
 
 
 def send(
-    client: Client, events: Sequence[Event], *, warn: Callable[[str], None]
+    client: Client, events: Iterable[Event], *, warn: Callable[[str], None]
 ) -> Iterator[tuple[Event, Outcome[Result]]]:
     """Send the events and yield each with its outcome. It is safe to send the same events again.
+
+    `events` is iterated several times, and only one batch of it is held in memory.
 
     Sending stops at the first imported event that is refused. Raises ConfigError, before anything is sent, if the
     events fail a check of import_checks.py. What is only suspicious is passed to `warn`.
     """
-    planned = batches(events)
+    assert not isinstance(events, Iterator)
+    with DiskDict[int]() as account_times, DiskDict[int]() as transfer_times:
+        stored = StoredTimes(account_times, transfer_times)
+        _check(client, events, stored, warn)
+        for batch in batches(events):
+            if not is_imported(batch[0]):
+                yield from zip(batch, _create(client, batch), strict=True)
+                continue
+            known_ids = {event.id for event in batch if is_imported(event) and stored.of(event) is not None}
+            for part, outcomes in _import(client, batch, known_ids):
+                yield from zip(part, outcomes, strict=True)
+                if not all(outcomes):
+                    return
+
+
+def _check(client: Client, events: Iterable[Event], stored: StoredTimes, warn: Callable[[str], None]) -> None:
+    # Grouping the events into chains is what checks those.
+    for _ in _chains(events):
+        pass
     try:
-        stored = check_import(client, events, warn)
+        check_import(client, events, stored, warn)
     except NotCommitted as error:
         # NotCommitted and Rejected would claim that the events are not in the ledger, but an earlier run may have sent
         # them.
@@ -44,15 +65,6 @@ def send(
         raise OutcomeUnknown(
             error.args[0], f"{_NOTHING_SENT}: correct that, and send the same ids again", rejection=error
         ) from error
-    for batch in planned:
-        if not is_imported(batch[0]):
-            yield from zip(batch, _create(client, batch), strict=True)
-            continue
-        known_ids = {event.id for event in batch if is_imported(event) and stored.of(event) is not None}
-        for part, outcomes in _import(client, batch, known_ids):
-            yield from zip(part, outcomes, strict=True)
-            if not all(outcomes):
-                return
 
 
 def transact(client: Client, event: Transaction | TransactionSettlement, *, sent_before: bool) -> TransactionOutcome:
@@ -141,19 +153,19 @@ def _create(client: Client, batch: list[Any]) -> Sequence[Outcome[Any]]:
     return client.create_transactions(batch, sent_before=True)
 
 
-def batches[Some: Event](events: Iterable[Some]) -> list[list[Some]]:
+def batches[Some: Event](events: Iterable[Some]) -> Iterator[list[Some]]:
     """Split events into batches that mix neither event types nor imported with ordinary events.
 
     Raises ConfigError if a linked chain mixes types or is too long.
     """
-    planned: list[list[Some]] = []
     for _, chains_of_one_kind in groupby(_chains(events), lambda chain: (type(chain[0]), is_imported(chain[0]))):
-        planned.append([])
+        batch: list[Some] = []
         for chain in chains_of_one_kind:
-            if planned[-1] and len(planned[-1]) + len(chain) > BATCH_EVENTS:
-                planned.append([])
-            planned[-1] += chain
-    return planned
+            if batch and len(batch) + len(chain) > BATCH_EVENTS:
+                yield batch
+                batch = []
+            batch += chain
+        yield batch
 
 
 def _chains[Some: Event](events: Iterable[Some]) -> Iterator[list[Some]]:

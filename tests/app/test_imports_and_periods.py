@@ -123,7 +123,7 @@ def test_a_chain_that_no_request_can_hold_is_refused():
     link = Transfer("t", "a", "b", 1, flags=TransferFlag.LINKED)
     for events in ([link, Account("a", "EUR")], [link] * 8191):
         with pytest.raises(ConfigError, match="is linked to"):
-            batches(events)
+            list(batches(events))
 
 
 def test_the_example_of_the_help_is_read_but_not_with_a_key_twice():

@@ -98,4 +98,4 @@ def _read(data: bytes, message: IsoMessage, statuses: PaymentStatuses) -> tuple[
         if not identifiers.due:
             numbers.append(number)
             payments.append(payment)
-    return iter(numbers), batches(payments)
+    return iter(numbers), list(batches(payments))

@@ -1,0 +1,83 @@
+"""`transaction load` reads its input once, and its memory does not grow with the file."""
+
+import json
+import tracemalloc
+from collections import deque
+
+import pytest
+
+from raftpay.app import event_spool
+from raftpay.app.bulk_sender import send
+from raftpay.app.disk_dict import DiskDict
+from raftpay.app.event_spool import EventSpool, lines_of
+from raftpay.errors import ConfigError, StorageError
+from raftpay.testing import InMemoryClient
+
+NOON = 1_704_110_400 * 10**9
+
+
+@pytest.fixture(autouse=True)
+def _commands_find_the_cluster():
+    """These tests need no cluster."""
+
+
+def account(id_, **more):
+    return json.dumps({"account": {"id": id_, "currency": "EUR", **more}})
+
+
+def transfer(id_, credit="ann", **more):
+    return json.dumps(
+        {"transfer": {"id": id_, "debit_account": "bank", "credit_account": credit, "amount_minor": 1, **more}}
+    )
+
+
+def test_the_events_stay_as_they_were_read_when_the_file_changes(tmp_path):
+    file = tmp_path / "in.jsonl"
+    file.write_text(f"\ufeff{account('b')}\r\n\n{transfer('b')}\n{transfer('a')}")
+
+    with DiskDict() as store:
+        events = EventSpool(lines_of(file), store)
+        file.write_text(transfer("other"))
+
+        assert [[event.id for event in events] for _ in range(2)] == [["b", "b", "a"]] * 2
+
+
+def test_a_file_without_line_breaks_is_refused_before_it_is_read_whole(tmp_path, monkeypatch):
+    monkeypatch.setattr(event_spool, "LINE_LENGTH_MAX", 1000)
+    file = tmp_path / "in.json"
+    file.write_text(f"{transfer('a'):999}\n[{', '.join([transfer('b')] * 100)}]")
+
+    with DiskDict() as store, pytest.raises(ConfigError, match="line 2: found over 1,000 characters"):
+        EventSpool(lines_of(file), store)
+
+
+def test_a_full_temporary_folder_is_named():
+    with DiskDict() as store:
+        store._execute("PRAGMA max_page_count = 4")
+
+        with pytest.raises(StorageError, match=r"disk is full\. Set TMPDIR"):
+            store.try_add("key", bytes(100_000))
+
+
+@pytest.mark.medium
+def test_reading_and_checking_an_import_takes_no_memory_for_each_line():
+    """The last transfer lacks its account, so every check runs, and the ledger in memory stays empty."""
+
+    def peak_bytes(count):
+        def lines():
+            yield account("bank", flags=["imported"], timestamp=NOON)
+            for n in range(count):
+                yield account(f"a{n}", flags=["imported"], timestamp=NOON + 1 + n)
+            for n in range(count + 1):
+                yield transfer(f"t{n}", f"a{n}", flags=["imported"], timestamp=NOON + 10**6 + n)
+
+        with InMemoryClient() as client, DiskDict() as store:
+            tracemalloc.start()
+            try:
+                with pytest.raises(ConfigError, match="too young for their transfers: 1"):
+                    deque(send(client, EventSpool(lines(), store), warn=print), maxlen=0)
+                return tracemalloc.get_traced_memory()[1]
+            finally:
+                tracemalloc.stop()
+
+    assert peak_bytes(1000) + 100_000 > peak_bytes(4000)
