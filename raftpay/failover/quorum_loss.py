@@ -284,12 +284,16 @@ def execute_plan(
     """
     # The new nodes store `point`, the option that explains to `raftpay reconcile` what this recovery has left out.
     point = "" if plan.to_index is None else f"--to-index {plan.to_index:d}"
-    if plan.is_rolled_back:
-        point = ROLLED_BACK
-    elif is_backup_ahead and not point:
+    if is_backup_ahead and not point:
         point = BACKUP_IGNORED
     return restore_into(
-        plan.found.cluster_id, _planned_ledger(plan, sizes, identity), config, now_ns, point=point, is_recovered=True
+        plan.found.cluster_id,
+        _planned_ledger(plan, sizes, identity),
+        config,
+        now_ns,
+        point=point,
+        is_recovered=True,
+        is_rolled_back=plan.is_rolled_back,
     )
 
 

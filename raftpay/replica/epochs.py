@@ -68,6 +68,10 @@ class Epoch(Struct, frozen=True, array_like=True):
     # The bootstrap id of another cluster that had taken over from the origin, and that `raftpay open --replace` then
     # abandoned in favour of this one. It is 0 if there was none.
     bypassed_id: int = 0
+    # The option by which the operator chose where the restored ledger ends, such as "--before ID", or "" if everything
+    # was restored. It is None if unknown. A release that lacks the field drops it, so the opening copies it into the
+    # ledger's settings (losses.py).
+    chosen_point: str | None = None
 
     def restored(
         self,
@@ -78,6 +82,7 @@ class Epoch(Struct, frozen=True, array_like=True):
         time: int,
         is_copy: bool = False,
         fork: LedgerPosition | None = None,
+        chosen_point: str | None = None,
     ) -> Epoch:
         """Return the epoch of a new ledger that is restored from this one. The new ledger starts closed.
 
@@ -95,6 +100,7 @@ class Epoch(Struct, frozen=True, array_like=True):
             origin_id=bootstrap_id,
             is_copy=is_test_copy,
             fork=None if is_test_copy else fork,
+            chosen_point=chosen_point,
         )
 
     @property
@@ -170,7 +176,10 @@ class Epoch(Struct, frozen=True, array_like=True):
 
 
 def _comparable_line(last: Epoch) -> list[Epoch]:
-    return [replace(epoch, origin=None, fork=None, tracks_loss=False, bypassed_id=0) for epoch in last.line]
+    return [
+        replace(epoch, origin=None, fork=None, tracks_loss=False, bypassed_id=0, chosen_point=None)
+        for epoch in last.line
+    ]
 
 
 class EpochChange(Struct, frozen=True, array_like=True):

@@ -9,7 +9,9 @@ cluster that was lost.
 2. It is open until a setting says that it was reconciled or waived. If a later recovery loses that setting, it may
    have lost the reconciled payments too, and the loss is open again.
 3. A loss from before command version 6 is untracked instead of open, because nothing says whether it was reconciled.
-4. Further settings hold the ids that an operator has told `raftpay reconcile` to skip.
+4. Further settings hold the ids that an operator has told `raftpay reconcile` to skip, and the named mistakes.
+5. The entry that opens the ledger records whether a restore point was chosen, if that is known. Only this record can
+   show that nothing was left out on purpose. Settings are never removed, so a skip or a mistake overrules it for good.
 """
 
 from collections.abc import Mapping, Sequence
@@ -20,13 +22,14 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from raftpay.ledger import AuditEvent, Ledger, SetSetting
-from raftpay.protocol.recovery import LossInfo, LossState
+from raftpay.protocol.recovery import MISTAKE_MARK, LossInfo, LossState, Omission
 from raftpay.replica.epochs import Epoch
 
 # Key prefixes in the ledger's settings. The room for settings is limited by prefix. Skipped ids have a prefix of their
 # own, so that they cannot use up the room that is needed to close a loss.
 _CLOSED_PREFIX: Final = "loss/"
 _SKIPPED_PREFIX: Final = "loss-skipped/"
+_OPENED_PREFIX: Final = "loss-opened/"
 # The setting that has the lineage for which writes were last admitted.
 _ADMITTED_KEY: Final = "recovery/admitted"
 
@@ -39,8 +42,18 @@ class _Closing(Struct, frozen=True):
     reason: str
 
 
+class _Opening(Struct, frozen=True):
+    """The value of the setting that says how a ledger was restored, and which ids `restore --before` has undone."""
+
+    has_chosen_point: bool
+    mistakes: tuple[str, ...]
+
+
 def losses_of(epoch: Epoch, settings: Mapping[str, bytes]) -> list[LossInfo]:
-    """Return the recoveries that may have lost payments of this ledger, oldest first, without their skipped ids."""
+    """Return the recoveries that may have lost payments of this ledger, oldest first.
+
+    This is cheap, and leaves out what `with_omissions` and `with_names` add.
+    """
     losses = list[LossInfo]()
     # Walk through the epochs, oldest first. An epoch was *live* if it took payments: it is open, or was until a
     # successor closed it. Standbys and restores that were never opened had no payments to lose, and are skipped.
@@ -67,14 +80,67 @@ def losses_of(epoch: Epoch, settings: Mapping[str, bytes]) -> list[LossInfo]:
     return losses
 
 
+def with_omissions(losses: Sequence[LossInfo], settings: Mapping[str, bytes]) -> list[LossInfo]:
+    """Return all of a ledger's losses with `omission` set."""
+    return [replace(loss, omission=_omission(loss, settings, is_latest=loss is losses[-1])) for loss in losses]
+
+
+def _omission(loss: LossInfo, settings: Mapping[str, bytes], *, is_latest: bool) -> Omission:
+    opening = _opening_of(loss, settings)
+    prefix = _skipped_prefix(loss.bootstrap_id)
+    if (opening is not None and opening.has_chosen_point) or any(key.startswith(prefix) for key in settings):
+        return "deliberate"
+    # A mistake may have been named in a bypassed cluster, or in the entries that a later recovery has lost.
+    may_lack_records = loss.bypassed_id != 0 or (not is_latest and loss.state != "reconciled")
+    return "unknown" if opening is None or may_lack_records else "none"
+
+
 def with_names(loss: LossInfo, settings: Mapping[str, bytes]) -> LossInfo:
-    """Return the loss with `skipped` set to all ids that `skipping_event` has recorded for it."""
-    prefix = f"{_SKIPPED_PREFIX}{loss.bootstrap_id:x}/"
-    ids = set[str]()
+    """Return the loss with all that is recorded as `skipped`, or as one of its `mistakes`."""
+    prefix = _skipped_prefix(loss.bootstrap_id)
+    names = set[str]()
     for key, value in settings.items():
         if key.startswith(prefix):
-            ids.update(msgpack.decode(value, type=list[str]))
-    return replace(loss, skipped=tuple(sorted(ids)))
+            names.update(msgpack.decode(value, type=list[str]))
+    marked = {name for name in names if name.startswith(MISTAKE_MARK)}
+    mistakes = {name.removeprefix(MISTAKE_MARK) for name in marked if name != MISTAKE_MARK}
+    if (opening := _opening_of(loss, settings)) is not None:
+        mistakes.update(opening.mistakes)
+    return replace(loss, skipped=tuple(sorted(names - marked)), mistakes=tuple(sorted(mistakes)))
+
+
+def described_losses(epoch: Epoch, settings: Mapping[str, bytes]) -> list[LossInfo]:
+    """Return the losses with everything that is recorded about them, oldest first."""
+    return [with_names(loss, settings) for loss in with_omissions(losses_of(epoch, settings), settings)]
+
+
+def _skipped_prefix(bootstrap_id: int) -> str:
+    return f"{_SKIPPED_PREFIX}{bootstrap_id:x}/"
+
+
+def _opening_of(loss: LossInfo, settings: Mapping[str, bytes]) -> _Opening | None:
+    stored = settings.get(f"{_OPENED_PREFIX}{loss.bootstrap_id:x}")
+    return msgpack.decode(stored, type=_Opening) if stored else None
+
+
+def opening_setting(opened: Epoch, *, has_followed: bool) -> SetSetting | None:
+    """Return the setting that records how the ledger of the new epoch `opened` was restored.
+
+    Return None if its opening begins no loss, or if nothing is known. `has_followed` says that the cluster is a standby
+    that has followed its primary's backup as far as it could, and so stops at no chosen point.
+    """
+    if opened.origin is None or opened.is_copy or opened.lineage == opened.origin.last_live.lineage:
+        return None
+    # A ledger can be restored from one that was never opened, and then also lacks what that one has left out.
+    restores = opened.line[len(opened.origin.last_live.line) :]
+    points = [epoch.chosen_point for epoch in restores]
+    if has_followed:
+        points[-1] = ""
+    chosen = [point.partition(" ") for point in points if point]
+    if None in points and not chosen:
+        return None
+    opening = _Opening(bool(chosen), tuple(value for option, _, value in chosen if option == "--before"))
+    return SetSetting(f"{_OPENED_PREFIX}{losses_of(opened, {})[-1].bootstrap_id:x}", msgpack.encode(opening))
 
 
 def closing_event(by: str, bootstrap_id: int, state: LossState, reason: str) -> AuditEvent:
@@ -89,8 +155,10 @@ def skipping_event(by: str, bootstrap_id: int, ids: Sequence[str]) -> AuditEvent
     """Return the audit event that makes `raftpay reconcile` skip these ids. Applying it twice changes nothing more."""
     value = msgpack.encode(ids)
     # Each list of ids gets a setting of its own, which is named after the list's hash.
-    key = f"{_SKIPPED_PREFIX}{bootstrap_id:x}/{blake2b(value, digest_size=12).hexdigest()}"
-    return AuditEvent(by, f"skip_lost {bootstrap_id:x} {' '.join(ids)}", SetSetting(key, value))
+    key = _skipped_prefix(bootstrap_id) + blake2b(value, digest_size=12).hexdigest()
+    action = "leave_out" if all(id_.startswith(MISTAKE_MARK) for id_ in ids) else "skip_lost"
+    names = " ".join(id_.removeprefix(MISTAKE_MARK) for id_ in ids)
+    return AuditEvent(by, f"{action} {bootstrap_id:x} {names}".rstrip(), SetSetting(key, value))
 
 
 def is_admitted(epoch: Epoch, ledger: Ledger) -> bool | None:

@@ -444,7 +444,7 @@ def test_the_new_nodes_know_what_may_be_missing(tmp_path, forked_from, to_index,
     assert epoch.is_open is False
     assert epoch.time == time_of(3)
     assert sum(epoch.fork) == shared
-    assert read_restore_point(disk) == point
+    assert read_restore_point(disk) == epoch.chosen_point == point
     assert may_be_standby(disk) is False
 
 

@@ -75,6 +75,7 @@ def test_every_new_ledger_is_closed_and_only_a_standby_keeps_the_lineage(
         assert epoch.is_open is False
         assert epoch.origin_id == OLD
         assert epoch.index == INDEX
+        assert epoch.chosen_point == options.get("point", "")
         assert epoch.time == TIME_NS
         assert epoch.is_copy == ("is_copy" in options)
         assert epoch.lineage == (0 if keeps_lineage else replica.hard_state.bootstrap_id)

@@ -105,7 +105,9 @@ def test_after_a_second_disaster_there_is_no_all_clear_until_the_first_is_closed
 
         # Neither a plan, nor postponing everything, nor a minority of the disks closes the loss.
         assert live.apply(first.old, "--dry-run", "--skip=in", "--skip=o*", "--remember")[1]["loss_state"] == "open"
+        assert [loss.omission for loss in live.losses()] == ["unknown", "none"]
         assert live.apply(first.old, "--skip=*")[1]["loss_state"] == "open"
+        assert [loss.omission for loss in live.losses()] == ["deliberate", "none"]
 
         # A skip holds for one run, unless it is remembered.
         said = live.run("reconcile", *first.old, "--apply", "--yes", "--no-mistake", "--skip=o*")
@@ -123,6 +125,25 @@ def test_after_a_second_disaster_there_is_no_all_clear_until_the_first_is_closed
         assert live.run("reconcile", f"--waive={earlier.bootstrap_id:x}", "--reason=x", "--yes").exit_code == 6
 
     after_disasters(run_cluster, tmp_path, monkeypatch, check, LOST, [Transfer("late", "a", "b", 1)])
+
+
+def test_mistakes_are_recorded_before_anything_comes_back(run_cluster, tmp_path, monkeypatch):
+    def interrupt(*_, **_options):
+        raise KeyboardInterrupt
+
+    def check(first, live):
+        command = ("reconcile", *first.old, "--apply", "--yes")
+        assert "Nothing was left out on purpose" in live.status()[1]["loss_open"]
+        with monkeypatch.context() as patched:
+            patched.setattr("raftpay_cli.recovery.reconcile_apply.replay_plan", interrupt)
+            assert live.run(*command, "--mistake=ot*").exit_code != 0
+
+        (loss,) = live.losses()
+        assert (loss.omission, loss.mistakes, loss.skipped) == ("deliberate", ("ot*",), ())
+        assert "Something was left out on purpose" in live.status()[1]["loss_open"]
+        assert_usage_error(live.run(*command), "An earlier run has named mistakes (ot*)")
+
+    after_disasters(run_cluster, tmp_path, monkeypatch, check, LOST)
 
 
 def repeat_everywhere(live, web):

@@ -3,10 +3,18 @@
 import pytest
 from msgspec.structs import replace
 
-from raftpay.ledger import Command, Ledger
-from raftpay.protocol.recovery import earliest_loss_time
+from raftpay.ledger import AuditEvent, Command, Ledger
+from raftpay.protocol.recovery import MISTAKE_MARK, earliest_loss_time
 from raftpay.replica.epochs import Epoch
-from raftpay.replica.losses import closing_event, losses_of, skipping_event, with_names
+from raftpay.replica.losses import (
+    closing_event,
+    described_losses,
+    losses_of,
+    opening_setting,
+    skipping_event,
+    with_names,
+)
+from tests.tables import case, table
 
 
 def history(*steps):
@@ -67,3 +75,72 @@ def test_a_caller_is_told_the_first_loss_that_is_open_or_that_it_has_not_seen(fi
     first, second = losses_of(history("failover", "failover"), {})
 
     assert earliest_loss_time([replace(first, state=first_state), second], lineage) == time
+
+
+@pytest.mark.parametrize(
+    ("steps", "ledger_id"),
+    [([], 1), (["failover"], 1), (["switchover", "unopened", "failover"], 1), (["failover", "copy", "failover"], 3)],
+)
+def test_a_ledger_keeps_its_id_but_a_test_copy_has_its_own(steps, ledger_id):
+    assert history(*steps).ledger_id(len(steps) + 1) == ledger_id
+
+
+def recover(ledger, epoch, *points, has_followed=False, **fields):
+    """Restore once for each point, and open only the last cluster. Cluster N has the bootstrap id N."""
+    for point in points:
+        old = epoch.number
+        epoch = epoch.restored(old, lineage=old + 1, index=old, time=old, chosen_point=point)
+    epoch = replace(epoch, is_open=True, tracks_loss=True, **fields)
+    ledger.apply(
+        Command(ledger.time + 1, [AuditEvent("ann", "open", opening_setting(epoch, has_followed=has_followed))])
+    )
+    return epoch
+
+
+@table(
+    "points, omission",
+    {
+        "a whole backup": ([""], "none"),
+        "to a time": (["--to-time 2026-01-31"], "deliberate"),
+        "before a payment": case(["--before wire-17"], "deliberate", mistakes=("wire-17",)),
+        "by a release that records no point": ([None], "unknown"),
+        "opened by such a release": case([""], "unknown", is_recorded=False),
+        "a standby": case([None], "none", fields={"has_followed": True}),
+        "from an unopened restore to a point": case(["--before a", ""], "deliberate", mistakes=("a",)),
+        "from an unopened restore of unknown kind": ([None, ""], "unknown"),
+        "a successor is bypassed": case([""], "unknown", fields={"bypassed_id": 9}),
+        "a skip": case([""], "deliberate", names=["t1"], skipped=("t1",)),
+        "a skip for one run": case([""], "deliberate", names=[MISTAKE_MARK]),
+        "a mistake": case([None], "deliberate", names=[MISTAKE_MARK + "t*"], mistakes=("t*",)),
+    },
+    fields={},
+    is_recorded=True,
+    names=[],
+    skipped=(),
+    mistakes=(),
+)
+def test_only_evidence_shows_that_nothing_was_left_out(points, fields, is_recorded, names, omission, skipped, mistakes):
+    ledger = Ledger()
+    epoch = recover(ledger if is_recorded else Ledger(), Epoch(), *points, **fields)
+    ledger.apply(Command(ledger.time + 1, [skipping_event("ann", 1, [name]) for name in names]))
+
+    (loss,) = described_losses(epoch, ledger.settings)
+
+    assert (loss.omission, loss.skipped, loss.mistakes) == (omission, skipped, mistakes)
+
+
+@pytest.mark.parametrize(("state", "omission"), [("open", "unknown"), ("waived", "unknown"), ("reconciled", "none")])
+def test_a_second_loss_may_have_dropped_the_mistakes_of_the_first(state, omission):
+    ledger = Ledger()
+    first = recover(ledger, Epoch(), "")
+    if state != "open":
+        ledger.apply(Command(ledger.time + 1, [closing_event("ann", 1, state, "")]))
+
+    second = recover(ledger, first, "")
+
+    assert [loss.omission for loss in described_losses(second, ledger.settings)] == [omission, "none"]
+
+
+@pytest.mark.parametrize("steps", [["switchover"], ["copy"], ["failover", "switchover"]])
+def test_an_opening_without_a_loss_records_nothing(steps):
+    assert opening_setting(history(*steps), has_followed=True) is None

@@ -18,7 +18,7 @@ from raftpay.backup.rebuild import RebuiltLedger
 from raftpay.client import Client
 from raftpay.errors import ClientError, ConfigError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.reconcile.admin_changes import Affected
-from raftpay.reconcile.loss_record import ComparedLoss
+from raftpay.reconcile.loss_record import ComparedLoss, record_omission
 from raftpay.reconcile.newer_decisions import NewerDecisions
 from raftpay.reconcile.plan import PlanItem, PlanOptions
 from raftpay.reconcile.planner import REDATED, all_missing
@@ -48,12 +48,13 @@ _RETRY_ADVICE: Final = "Some of it may have come back. Run the same command agai
 
 
 class ApplyMode(NamedTuple):
-    """The flags --yes, --dry-run, --keep-going and --remember."""
+    """The flags --yes, --dry-run, --keep-going and --remember, and the names in --mistake."""
 
     yes: bool
     dry_run: bool
     keep_going: bool
     remembers: bool
+    mistakes: Collection[str]
 
 
 class Scope(NamedTuple):
@@ -173,10 +174,15 @@ def apply(
 
     outcome = _Outcome(rest=plan)
     is_sending = plan.count > 0 and not mode.dry_run
-    if is_sending:
+    is_omitting = bool(mode.mistakes or choices.skip) and not mode.dry_run
+    if is_sending or is_omitting:
         replayer.check_open()
-        if not mode.yes and not _is_plan_confirmed(settings, plan):
-            return ExitCode.NOT_COMMITTED
+    if is_sending and not mode.yes and not _is_plan_confirmed(settings, plan):
+        return ExitCode.NOT_COMMITTED
+    # This comes first, so that no interruption leaves a ledger that tells the senders to repeat everything.
+    if is_omitting:
+        record_omission(client, old.bootstrap_id, mode.mistakes)
+    if is_sending:
         outcome = replayer.send(keeps_going=mode.keep_going, with_ids=settings.is_json)
 
     rest, refused, overridden = outcome

@@ -19,7 +19,7 @@ from raftpay.ledger.slices import Slices
 from raftpay.money.units import units_in
 from raftpay.protocol import Operation, Operations
 from raftpay.replica.epochs import Epoch
-from raftpay.replica.losses import losses_of, with_names
+from raftpay.replica.losses import described_losses
 from raftpay.server.queries import query_replies
 from raftpay.server.queries.change_feed import changes_after, pre_encode
 from raftpay.server.queries.lineage import anonymous, describe_lineage, limited_to
@@ -66,7 +66,7 @@ def changes_page(ledger: Ledger, context: QueryContext, request: protocol.Change
 
 
 def _losses(ledger: Ledger, context: QueryContext, _: object) -> list[protocol.LossInfo]:
-    return [with_names(loss, ledger.settings) for loss in losses_of(context.epoch, ledger.settings)]
+    return described_losses(context.epoch, ledger.settings)
 
 
 def _lineage(ledger: Ledger, context: QueryContext, request: protocol.LineageRequest) -> protocol.LineageInfo:

@@ -15,7 +15,7 @@ from raftpay.ledger import Ledger
 from raftpay.ledger.rules.permissions import is_in_prefix
 from raftpay.protocol import LineageInfo, LossInfo
 from raftpay.replica.epochs import Epoch
-from raftpay.replica.losses import losses_of, takes_payers_writes, with_names
+from raftpay.replica.losses import described_losses, takes_payers_writes
 
 
 def describe_lineage(ledger: Ledger, epoch: Epoch, bootstrap_id: int) -> LineageInfo:
@@ -25,7 +25,7 @@ def describe_lineage(ledger: Ledger, epoch: Epoch, bootstrap_id: int) -> Lineage
         # A restore can still be abandoned, or turn out to have lost nothing. Its lineage counts once it is opened.
         lineage=epoch.last_live.lineage,
         is_admitted=epoch.is_open and takes_payers_writes(epoch, ledger),
-        losses=[with_names(loss, ledger.settings) for loss in losses_of(epoch, ledger.settings)],
+        losses=described_losses(epoch, ledger.settings),
     )
 
 
