@@ -26,8 +26,9 @@ def with_bound_cursor(handler: Callable[..., Awaitable[Any]], path: str) -> Call
 
     @wraps(handler)
     async def handle(call: Any, query: Any) -> Any:
-        # A cursor without a checksum is the ledger's own, and is left for the ledger to judge.
-        if bound := _BOUND_CURSOR.fullmatch(query.cursor):
+        if query.cursor:
+            if not (bound := _BOUND_CURSOR.fullmatch(query.cursor)):
+                raise problem("field", "cursor: expected the `next` of the previous page", field="cursor")
             if bound[1] != _checksum(path, call.id, query):
                 raise problem(
                     "field",

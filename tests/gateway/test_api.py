@@ -150,6 +150,7 @@ def test_a_cursor_continues_only_its_own_query(web, accounts, path, others):
         refused = page(other, cursor=cursor)
         assert (refused.status, "the same parameters" in refused["detail"]) == (422, True)
     assert page(path, cursor=cursor, limit=5).status == 200
+    assert page(path, cursor=cursor.partition("-")[2]).verdict[:2] == (422, "field")
 
 
 def test_no_parameter_may_be_empty_and_a_generated_client_sends_none_that_is(web, accounts):
