@@ -92,18 +92,18 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
     # The highest term and index that the sender has seen on the receiver's disk. If that disk now holds less, it was
     # restored from an old copy.
     watermark: Watermark = NO_WATERMARK
-    # Always True. 0.12.0 refuses a peer that lacks it.
-    knows_pings: bool = False
-    # Always equal to `command_version`. 0.12.0 reads it to find out whether an upgrade is held.
-    known_version: Count = 0
+    # These two only keep the positions of the later fields.
+    unused_flag: bool = False
+    unused_count: Count = 0
     # None from a node that is repairing its log.
     outline: LogOutline | None = None
-    # Both are always True. Without them, 0.12.0 would send this node no `Confirm` and no `LeadRequest`.
-    knows_confirm: bool = False
-    knows_lead_requests: bool = False
+    # This one only keeps the positions of the later fields.
+    another_unused_flag: bool = False
+    # Always True, because 0.13.0 refuses a peer that lacks it.
+    knows_lead_requests: bool = True
     # The members whose logs have forked from the sender's, each with an index from which the logs differ.
     forked_members: dict[str, Count] = {}
-    # The sender's release, such as "0.13.0", by which a later release can refuse it. 0.12.0 leaves this empty.
+    # The sender's release, such as "0.13.0", by which a later release can refuse it. Older ones leave this empty.
     release: str = ""
 
 
@@ -206,8 +206,8 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=18):
     # The last committed entry that is fsynced on the leader's own disk. The follower notes it in its `Watermark` of the
     # leader, so that a later rollback of that disk can be noticed.
     synced_commit_index: Count = 0
-    # Unused. It keeps the position of the next field, which peers of 0.12.0 rely on.
-    is_busy: bool = False
+    # This only keeps the position of the next field.
+    unused_flag: bool = False
     # The outline of the leader's log. It is sent only until the follower's log is known to match.
     outline: LogOutline | None = None
 
