@@ -6,8 +6,6 @@ import pytest
 
 from raftpay import Transfer
 from raftpay.client.connections import batchers
-from raftpay.protocol import Welcome
-from raftpay.protocol.recovery import TIME_LEFT_SEPARATOR
 from tests.client.peer import answer, answer_with, hang_up_after, node_and_client, refuse, stay_silent
 
 pytestmark = pytest.mark.unhurried
@@ -55,8 +53,6 @@ async def test_nothing_is_left_of_calls_that_have_ended(fate, is_closed):
 
 async def test_a_node_is_told_the_shortest_deadline_of_a_shared_request():
     async with node_and_client() as (node, client):
-        node.epoch = Welcome(methods=(TIME_LEFT_SEPARATOR,))
-
         await asyncio.gather(pay(client, 1, 4), pay(client, 2, 2), pay(client, 3, 3))
 
         (left_ms,) = node.times_left_ms

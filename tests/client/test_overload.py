@@ -93,14 +93,12 @@ async def test_an_idle_client_that_had_to_give_way_stays_away_until_its_next_cal
         assert await client.update_account("a", {"tier": "gold"})
 
 
-@pytest.mark.parametrize(("methods", "told"), [(("@",), [500, None]), ((), [None, None])])
-async def test_a_short_deadline_is_told_to_a_node_that_understands_it(methods, told):
+async def test_a_short_deadline_is_told_to_the_node():
     async with node_and_client() as (node, client):
-        node.epoch = Welcome(methods=methods)
         await client.create_transfer(transfer("hasty"), deadline_s=0.5)
         await client.create_transfer(transfer("patient"))
 
-        assert node.times_left_ms == told
+        assert node.times_left_ms == [500, None]
 
 
 async def test_a_node_that_lacks_time_ends_only_the_hasty_call_of_a_shared_request():

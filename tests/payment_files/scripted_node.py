@@ -173,8 +173,9 @@ class ScriptedNode:
         tasks: set[asyncio.Task[None]] = set()
         try:
             while data := await reader.read(1 << 16):
-                for message in decoder.feed(data):
-                    assert isinstance(message, RpcRequest)
+                for sent in decoder.feed(data):
+                    assert isinstance(sent, RpcRequest)
+                    message = RpcRequest(sent.message_id, sent.method.partition("@")[0], sent.params)
                     if message.method == "greet":
                         writer.write(encode_response(message.message_id, Welcome(standing="live", cluster_id="pay")))
                         continue
