@@ -2,7 +2,6 @@
 
 import fcntl
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -16,12 +15,9 @@ from tests.hosts import are_permitted
 ROOT: Final = Path(__file__).resolve().parents[3]
 CACHE: Final = ROOT / ".venv/debian"
 SUITE: Final = "bookworm"
-# Debian's own Python runs the last release. The present one needs another, which a host keeps in PYTHON_HOME.
-DEBIANS_PYTHON: Final = "3.11"
+# Debian's own Python is too old, so a host keeps this one in PYTHON_HOME.
 PYTHON: Final = "3.15"
 PYTHON_HOME: Final = Path(f"/opt/python{PYTHON}")
-# What the last release and its libraries need only on Debian's Python.
-BACKPORTS: Final = ("backports.zstd", "typing-extensions")
 # What the deployment guide asks for, Debian's Python, and a way to log in. There is no compiler.
 HOST_PACKAGES: Final = ("systemd", "systemd-sysv", "python3-venv", "openssl", "openssh-server", "sudo")
 
@@ -88,18 +84,14 @@ def add_python(files: Path) -> None:
 
 
 def wheels() -> Path:
-    """What raftpay needs to be built and to run, on both Pythons. It stands in for the package index."""
+    """What raftpay needs to be built and to run. It stands in for the package index."""
     lock = ROOT / "requirements/run.lock"
-    # The locked versions need not exist for Debian's Python, so that gets the newest ones that do.
-    for_debians_python = [*re.findall(r"^([\w.-]+)==", lock.read_text(), re.MULTILINE), *BACKPORTS]
 
     def fill(folder: Path) -> None:
         pip = [sys.executable, "-m", "pip", "--quiet", "--python", python() / "bin/python3"]
         run(*pip, "wheel", "--use-pep517", "--requirement", lock, "--wheel-dir", folder)
-        only_wheels = ["--only-binary=:all:", f"--python-version={DEBIANS_PYTHON}", "--find-links", folder]
-        run(*pip, "download", *only_wheels, "--dest", folder, *for_debians_python)
 
-    return cached("wheels", f"{PYTHON} {DEBIANS_PYTHON} {BACKPORTS} {lock.read_text()}", fill)
+    return cached("wheels", f"{PYTHON} {lock.read_text()}", fill)
 
 
 def root() -> Path:

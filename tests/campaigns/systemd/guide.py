@@ -1,6 +1,5 @@
 """The manual's own commands, with a folder in place of the bucket."""
 
-import re
 from pathlib import Path
 from typing import Final
 
@@ -52,12 +51,6 @@ def _release(version: str) -> tuple[str, str]:
 
 def install_release(version: str) -> str:
     return block("install-release", _release(version))
-
-
-def install_old_release(version: str) -> str:
-    """With the changes that "Go back" asks for on a host that never had this release."""
-    script = install_release(version).replace("python3.15", "python3")
-    return re.sub(r"systemd-run .*?&&\n", "", script, flags=re.DOTALL)
 
 
 def upgrade(node: str, version: str) -> str:

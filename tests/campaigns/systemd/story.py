@@ -89,6 +89,8 @@ class Story:
 
     def install_the_last_release(self) -> None:
         self._boot(*NODES)
+        for machine in self._machines.values():
+            machine.offer_python()
         self._offer_wheels("last")
         said = do(guide.install(*NODES), self._folder)
         for machine, advice in zip(self._machines.values(), re.findall(r"then run:\n(.*)", said), strict=True):
@@ -101,36 +103,27 @@ class Story:
     def try_to_upgrade_too_early(self) -> None:
         machine = self._machines["n1"]
         before = self._of_unit("n1", "MainPID")
-
-        def attempt() -> str:
-            said = machine.fail(guide.install_release(PRESENT_VERSION))
-            machine.fail(guide.upgrade("n1", PRESENT_VERSION))
-            assert self._of_unit("n1", "MainPID") == before, "the node was stopped"
-            return said
-
-        assert f"Failed to find executable python{debian.PYTHON}" in attempt()
-        with python_in_roots_home(machine):
-            assert "Job for run-" in attempt()
-        assert "cannot access 'dist/raftpay-" in attempt()
+        assert "cannot access 'dist/raftpay-" in machine.fail(guide.install_release(PRESENT_VERSION))
+        machine.fail(guide.upgrade("n1", PRESENT_VERSION))
+        assert self._of_unit("n1", "MainPID") == before, "the node was stopped"
 
     def install_the_present_release(self) -> None:
         self._offer_wheels("present")
         before = [self._of_unit(node, "MainPID") for node in NODES]
         for machine in self._machines.values():
-            machine.offer_python()
             do(f"scp -rp dist {machine.name}:", self._folder)
             print(machine.sudo(guide.install_release(PRESENT_VERSION)))
         self._machines["n1"].sudo(guide.install_release(PRESENT_VERSION))
         assert [self._of_unit(node, "MainPID") for node in NODES] == before, "a node was restarted"
 
     def upgrade(self) -> None:
-        self._switch_to(PRESENT_VERSION, debian.PYTHON)
+        self._switch_to(PRESENT_VERSION)
         do(guide.refresh_installers(ROOT), self._site)
         assert all(status["is_compiled"] for status in self._statuses())
         assert "3 of 3 nodes up" in run("ssh", host_of("n1"), guide.status_on_a_host())
 
     def go_back(self) -> None:
-        self._switch_to(LAST.version, debian.DEBIANS_PYTHON)
+        self._switch_to(LAST.version)
 
     def follow_the_pages_after_deploy(self) -> None:
         """The payer uses the token of deploy.md, so the story ends here if a later page revokes that."""
@@ -160,7 +153,7 @@ class Story:
         """It never had the last release."""
         host = self._verify_host
         run("scp", "-rp", self._folder / "last", f"{host.name}:dist")
-        host.sudo(guide.install_old_release(LAST.version))
+        host.sudo(guide.install_release(LAST.version))
         for version in (LAST.version, PRESENT_VERSION):
             host.sudo(guide.upgrade_other_host(version))
             assert version in host.sudo("/opt/raftpay/bin/raftpay --version")
@@ -279,13 +272,11 @@ class Story:
         with Client(config.client_addresses, certificate=config.certificate, deadline_s=DEADLINE_S) as client:
             return [transfer.id for transfer in client.iter_transfers(TransferQuery(currency="EUR"))]
 
-    def _switch_to(self, version: str, python: str) -> None:
+    def _switch_to(self, version: str) -> None:
         for node, machine in self._machines.items():
             print(machine.sudo(guide.upgrade(node, version)))
             self.wait_for_payments()
             assert version in run("ssh", machine.name, "raftpay --version")
-            pids = machine.sudo("systemctl show --value --property MainPID 'raftpay*.service'").split()
-            assert {Path(machine.sudo(f"readlink /proc/{pid}/exe")).name for pid in pids} == {f"python{python}"}
         assert {status["version"] for status in self._statuses()} == {version}
 
     def _offer_wheels(self, release: str) -> None:

@@ -1,7 +1,6 @@
 """A site runs under a real systemd, installed by the manual's own commands. story.py says what happens to it."""
 
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -13,23 +12,20 @@ from raftpay import native
 from tests.campaigns.systemd import debian, guide
 from tests.campaigns.systemd.debian import ROOT, run
 from tests.campaigns.systemd.machines import new_cgroups
-from tests.releases.table import RELEASES, unpack
+from tests.releases.table import LAST, compile_once
 
 TIMEOUT_S = 1800
 
 
 def build_wheels(folder: Path) -> None:
-    """Of the present code, with the modules that are compiled already; and of the last release, in Python."""
+    """Of the present code and of the last release, with the modules that are compiled already."""
     build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory"]
     run(*build, folder / "present", cwd=ROOT)
-    source = unpack(RELEASES[-1], folder / "source").root
-    for name in ("README.md", "LICENSE"):
+    source = shutil.copytree(compile_once(LAST).root, folder / "source")
+    # The kept source lacks these.
+    for name in ("README.md", "LICENSE", "pyproject.toml"):
         shutil.copy(ROOT / name, source)
-    # The kept source has no pyproject.toml. That release's took an older Python and older libraries, and a backport.
-    project = re.sub(r">=[\d.]+,<", "<", (ROOT / "pyproject.toml").read_text())
-    project = project.replace(f'">={debian.PYTHON}"', f'">={debian.DEBIANS_PYTHON}"')
-    (source / "pyproject.toml").write_text(project.replace("\nserver = [", '\nserver = ["backports.zstd",'))
-    run(*build, folder / "last", cwd=source, HATCH_BUILD_NO_HOOKS="true")
+    run(*build, folder / "last", cwd=source)
 
 
 def test_the_manual_has_the_commands_that_the_hosts_are_given() -> None:
@@ -40,7 +36,6 @@ def test_the_manual_has_the_commands_that_the_hosts_are_given() -> None:
     assert all([guide.check(), guide.backup_upkeep()])
     assert "release=1.2.3" in guide.upgrade_other_host("1.2.3")
     assert f"python{debian.PYTHON} -m venv" in guide.install_release("1.2.3")
-    assert "systemd-run" not in guide.install_old_release("1.2.3")
     assert str(ROOT) in guide.refresh_installers(ROOT)
     assert "new.whl[server]" in guide.set_up_verify_host("new.whl")
     assert "in 2 3;" in guide.restore_on_the_other_hosts("ticket")
