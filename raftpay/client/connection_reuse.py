@@ -203,7 +203,7 @@ class _ReusingPool(ConnectionPool):
 
     def try_give_up(self, connection: _ReusableConnection) -> bool:
         """Forget an idle connection, so that another client can take it over. Return False if it is still needed."""
-        if not connection.is_open or not connection.is_idle or connection.address in self._opening:
+        if not connection.is_open or not connection.is_idle or connection.address in self._dials:
             return False
         if self._client.shared.is_in_use(self._client) and self._loop.time() < connection._heard_at + _RESERVED_S:
             return False
