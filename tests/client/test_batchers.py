@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from raftpay import (
     Account,
@@ -23,7 +24,7 @@ from raftpay.client.arguments import EVENTS_BYTES_MAX, EventBatch
 from raftpay.client.connections import batchers
 from raftpay.client.connections.batchers import BatchedCall, pop_calls_for_request
 from raftpay.ledger import BATCH_EVENTS_MAX, Receipt
-from tests.client.peer import Arrival, Peer, hang_up_after, node_and_client, peers, refuse, stay_silent
+from tests.client.peer import Arrival, Peer, hang_up_after, node_and_client, peers, refuse, stay_silent, welcome
 from tests.client.samples import transfer
 
 CREATED, EXISTS = CreateTransferResult.CREATED, CreateTransferResult.EXISTS
@@ -528,3 +529,35 @@ async def test_a_gateways_next_request_is_sent_before_the_callers_of_the_last_on
         assert await first
         assert await second
         await client.close()
+
+
+@pytest.mark.unhurried
+async def test_a_rejected_request_is_halved_until_the_invalid_call_is_alone():
+    async with node_and_client() as (node, client):
+
+        def refuse_the_invalid(arrival):
+            if any(event.id == "t77" for event in arrival.params[0]):
+                arrival.refuse("forbidden")
+            else:
+                arrival.answer()
+
+        node.usual = refuse_the_invalid
+        calls = [client.create_transfer(Transfer(f"t{number}", "a", "b", 1)) for number in range(256)]
+        outcomes = await asyncio.gather(*calls, return_exceptions=True)
+
+    assert [number for number, outcome in enumerate(outcomes) if isinstance(outcome, Rejected)] == [77]
+    assert len(node.created) == 255
+    assert len(node.batches()) == 1 + 2 * 8
+
+
+@pytest.mark.unhurried
+@pytest.mark.parametrize(("code", "roles"), [("forbidden/token", {"payer"}), ("forbidden", {"reader"})])
+async def test_a_rejection_of_the_caller_fails_all_calls_at_once(code, roles):
+    async with node_and_client() as (node, client):
+        node.greeted = lambda arrival: arrival.answer_with(replace(welcome(node.epoch), roles=tuple(roles)))
+        node.usual = lambda arrival: arrival.refuse(code)
+        calls = [client.create_transfer(Transfer(f"t{number}", "a", "b", 1)) for number in range(16)]
+        outcomes = await asyncio.gather(*calls, return_exceptions=True)
+
+    assert {type(outcome) for outcome in outcomes} == {Rejected}
+    assert len(node.batches()) == 1
