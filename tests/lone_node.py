@@ -151,6 +151,7 @@ class ScriptedRaft:
         self.error = None
         # The errors with which the node was told to stop.
         self.failures = []
+        self.failure = node.loop.create_future()
         self.commit(NO_OP)
         self.release(self.commit(NO_OP))
 

@@ -213,6 +213,7 @@ async def _run_once(
         from raftpay.server.watch.monitoring import HealthPort  # noqa: PLC0415
     with extended_start(loop):
         node = await Node.start(config, name, is_stopping=stop.done)
+    loop.set_exception_handler(lambda _, context: _stop_at_once(node, broken, context))
     if on_start is not None:
         on_start(node)
     loop.add_signal_handler(signal.SIGHUP, _reload, node)
@@ -227,6 +228,7 @@ async def _run_once(
             opened.callback(watching.cancel)
         error = await _serve(node, stops, broken)
     loop.add_signal_handler(signal.SIGHUP, sighup_received.set)
+    loop.set_exception_handler(lambda _, context: _note_bug(broken, context))
     if error is None:
         if metrics and not stop.done():
             # The node is about to restart, and will need the metrics port again.
@@ -319,6 +321,13 @@ def _listen_to_signals(loop: asyncio.AbstractEventLoop, log: BackgroundHandler) 
     for number in (signal.SIGUSR1, signal.SIGUSR2):
         loop.add_signal_handler(number, logger.info, "%s ignored", number.name)
     return stop
+
+
+def _stop_at_once(node: Node, broken: asyncio.Future[Exception], context: dict[str, Any]) -> None:
+    """Like `_note_bug`, but after a MemoryError the node answers nothing more, even in this iteration of the loop."""
+    _note_bug(broken, context)
+    if isinstance(error := context.get("exception"), MemoryError):
+        node.raft.fail(error)
 
 
 def _note_bug(broken: asyncio.Future[Exception], context: dict[str, Any]) -> None:

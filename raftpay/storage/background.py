@@ -172,6 +172,12 @@ class StepThread:
                 error = detached(failure)
             except Exception as failure:  # noqa: BLE001  Report any bug to the event loop, which stops the node.
                 error = StorageError(f"background work failed: {failure!r}")
+                if isinstance(failure, MemoryError):
+                    # Some callers survive a StorageError, but this may have left a shared cache or buffer half changed.
+                    # A node's handler of unexpected errors stops it.
+                    context = {"message": "background work is out of memory", "exception": detached(failure)}
+                    with suppress(RuntimeError):
+                        self._loop.call_soon_threadsafe(self._loop.call_exception_handler, context)
             # The event loop may be closed already if nobody waited for this thread to stop.
             with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(done, error)

@@ -43,7 +43,7 @@ from tests.history.columnar import choose_layout
 from tests.history.histories import PLAIN, run
 from tests.history.reply_story import Story, digest_of, reply_of
 from tests.history.side_by_side import EagerArchive
-from tests.server.fake_connections import Collected
+from tests.server.fake_connections import Collected, RunningNode
 from tests.waiting import until
 
 # For each seed, the `digest_of` the replies in each turn, as a compiled node of 0.12.0 made them.
@@ -300,7 +300,7 @@ def test_the_disk_is_asked_for_a_limited_number_of_pages_at_once(wallets, cold):
 @needs_cached_reads
 async def test_the_queued_pages_of_a_connection_keep_the_disk_busy(wallets, cold):
     queries, reader = wallets.ledger.queries, Collected()
-    scheduler = QueryScheduler("n1", lambda job, then: run(job.steps) or then(), PaymentPriority(int))
+    scheduler = QueryScheduler("n1", RunningNode(), lambda job, then: run(job.steps) or then(), PaymentPriority(int))
     # On a busy machine the slice could end before the queries are rehearsed.
     scheduler._now_s = float
 

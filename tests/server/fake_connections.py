@@ -1,6 +1,7 @@
 """Stand-ins for the connections from which a node takes requests and to which it replies."""
 
 import asyncio
+import concurrent.futures
 
 from raftpay.server.rpc.callers import LOCAL, Caller, known_client
 from raftpay.wire.rpc import RpcDecoder, RpcResponse
@@ -142,3 +143,11 @@ class Socket(Line):
 
     def outcomes(self):
         return [response.error.code if response.error else "ok" for response in self.responses()]
+
+
+class RunningNode:
+    """What a QueryScheduler needs of Raft."""
+
+    def __init__(self):
+        self.failure = concurrent.futures.Future()
+        self.fail = self.failure.set_result

@@ -97,10 +97,16 @@ def move_to_own_pages(column):
     count towards RLIMIT_DATA.
     """
     cdef array numbers
+    cdef bytearray data
+    cdef TextColumn texts
     if isinstance(column, TextColumn):
-        PyByteArray_Resize((<TextColumn>column)._data, max((<TextColumn>column)._size, <Py_ssize_t>OWN_PAGES_BYTES))
-        PyByteArray_Resize((<TextColumn>column)._data, (<TextColumn>column)._size)
-        numbers = (<TextColumn>column)._ends
+        # A MemoryError must leave the column intact, but Python 3.15.0 empties a bytearray that it fails to resize.
+        texts, data = column, bytearray()
+        PyByteArray_Resize(data, max(texts._size, <Py_ssize_t>OWN_PAGES_BYTES))
+        PyByteArray_Resize(data, texts._size)
+        memcpy(bytes_in(data), bytes_in(texts._data), texts._size)
+        texts._data = data
+        numbers = texts._ends
     else:
         numbers = (<InternedTexts>column)._numbers if isinstance(column, InternedTexts) else column
     cdef Py_ssize_t count = len(numbers)

@@ -17,10 +17,9 @@ import asyncio
 import logging
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from functools import partial
 from itertools import islice
-from typing import Final
+from typing import Final, Protocol
 
 from msgspec import Struct
 
@@ -63,6 +62,15 @@ _WAITING_ASIDE_MAX: Final = 32
 _DONE: Final = object()
 
 
+class StoppableNode(Protocol):
+    """The part of Raft by which a fatal error stops the node."""
+
+    @property
+    def failure(self) -> asyncio.Future[Exception]: ...
+
+    def fail(self, error: Exception) -> None: ...
+
+
 class QueryScheduler:
     """Runs queries a little at a time, taking turns among callers. `name` is this node's name, for error messages.
 
@@ -70,12 +78,23 @@ class QueryScheduler:
     If `counted_with` is given, this scheduler adds to that scheduler's totals instead of keeping its own.
 
     admission.py has a scheduler of its own, whose queries are the checks of writes.
+
+    An error fails only its query, except for a MemoryError. That can leave a shared index, cache or buffer half
+    changed, so it stops the node. No query goes on after any such stop, because the ledger may be half changed too.
     """
 
     def __init__(
-        self, name: str, run_job: RunJob, priority: PaymentPriority, *, counted_with: QueryScheduler | None = None
+        self,
+        name: str,
+        node: StoppableNode,
+        run_job: RunJob,
+        priority: PaymentPriority,
+        *,
+        counted_with: QueryScheduler | None = None,
     ) -> None:
         self._name = name
+        self._node = node
+        self._node_failure = node.failure
         self._run_job = run_job
         self._priority = priority
         self._loop = asyncio.get_running_loop()
@@ -253,7 +272,7 @@ class QueryScheduler:
         for query in islice(queue, 1, _SHARING_MAX):
             if not wait.has_room or self._now_s() >= end_s:
                 break
-            if stopped := _try_rehearse(query):
+            if stopped := self._try_rehearse(query):
                 steps, wait = stopped
                 rehearsals.append(steps)
         return rehearsals
@@ -304,8 +323,15 @@ class QueryScheduler:
 
     def _run_step(self, query: PendingQuery) -> object:
         """Run the next step of a query. Return what the step yields, or _DONE if the query has finished or failed."""
+        if self._node_failure.done():
+            if query.call.is_open:
+                query.call.refuse(UNAVAILABLE, f"{self._name} stops after a fatal error, ask another node")
+            return _DONE
         try:
             return next(query.steps, _DONE)
+        except MemoryError as error:
+            self._node.fail(error)
+            return self._run_step(query)  # This refuses the query.
         except Exception as error:  # noqa: BLE001  an error must fail only this query
             self._fail_query(query.call, error)
             return _DONE
@@ -324,18 +350,19 @@ class QueryScheduler:
         if call.is_open:
             call.refuse(UNAVAILABLE, f"{self._name} could not answer this query, ask another node: {reason}")
 
-
-def _try_rehearse(query: PendingQuery) -> tuple[Iterator[object], PageWait] | None:
-    """Run a copy of the query up to its first miss, which starts the disk's reads. Return the copy and its wait."""
-    if query.rehearse is None:
+    def _try_rehearse(self, query: PendingQuery) -> tuple[Iterator[object], PageWait] | None:
+        """Run a copy of the query up to its first miss, which starts the disk's reads. Return the copy and its wait."""
+        if query.rehearse is None:
+            return None
+        try:
+            steps = query.rehearse()
+            if isinstance(wait := next(filter(None, steps), None), PageWait):
+                return steps, wait
+        except Exception as error:  # noqa: BLE001  The query meets the same error in its turn, and reports it then.
+            if isinstance(error, MemoryError):
+                self._node.fail(error)
+        query.rehearse = None
         return None
-    # The query meets the same error when it has its turn, and reports it then.
-    with suppress(Exception):
-        steps = query.rehearse()
-        if isinstance(wait := next(filter(None, steps), None), PageWait):
-            return steps, wait
-    query.rehearse = None
-    return None
 
 
 def _can_run_next_directly(queue: deque[PendingQuery], name: str) -> bool:

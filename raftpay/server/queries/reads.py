@@ -70,9 +70,9 @@ class LinearizableReads:
         # that was acknowledged before `_confirmed_s`.
         self._begun_s = self._confirmed_s = float("-inf")
         # The scheduler runs the reads once they are confirmed. A delay there is safe: it only makes an answer newer.
-        self._scheduler = QueryScheduler(refusals.name, run_job, priority)
+        self._scheduler = QueryScheduler(refusals.name, raft, run_job, priority)
         # Current balances have queues of their own, so that they do not wait behind a history or a report.
-        self._balances = QueryScheduler(refusals.name, run_job, priority, counted_with=self._scheduler)
+        self._balances = QueryScheduler(refusals.name, raft, run_job, priority, counted_with=self._scheduler)
         # The number of read barriers so far. Each confirms the leader once for all waiting reads.
         self.round_count = 0
 

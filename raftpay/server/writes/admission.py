@@ -79,7 +79,7 @@ class Admission:
             ReadAhead(replica.ledger, replica.archive, config.limits, priority, small_events_max=small_events_max),
         )
         # The scheduler has each connection's queue. Queries use other schedulers, so no write waits behind them.
-        self._scheduler = QueryScheduler(self._raft.options.name, self._run_job, priority)
+        self._scheduler = QueryScheduler(self._raft.options.name, self._raft, self._run_job, priority)
         # The writes in those queues, the oldest first. The values mean nothing.
         self._waiting: dict[QueuedWrite, None] = {}
 
@@ -129,6 +129,8 @@ class Admission:
                     yield from self._check(stage, write)
         except HistoryMissingError as error:
             write.call.refuse(WRITE_LACKS_HISTORY, f"{error}. Nothing was written: send it again, with the same ids")
+        except MemoryError:
+            raise  # The scheduler stops the node.
         except Exception as error:
             logger.error("a write could not be checked", exc_info=error)
             if write.call.is_open:

@@ -25,7 +25,7 @@ from raftpay.server.writes.requests import ITEMS_MAX, check_create_transactions,
 from raftpay.wire.fair_share import TURN_BUDGET_S
 from raftpay.wire.rpc import encode_request
 from tests.server.cluster import STEADY
-from tests.server.fake_connections import GREEDY, MODEST, Collected, connect
+from tests.server.fake_connections import GREEDY, MODEST, Collected, RunningNode, connect
 from tests.server.sealed_history import LedgerFixture
 from tests.waiting import until
 
@@ -96,7 +96,12 @@ async def test_slow_requests_on_many_connections_delay_another_caller_by_one():
 
 
 async def test_queries_take_turns_by_caller_and_few_heavy_ones_are_under_way():
-    queries, done, running, most = QueryScheduler("n1", lambda _, then: then(), PaymentPriority(int)), [], set(), 0
+    queries, done, running, most = (
+        QueryScheduler("n1", RunningNode(), lambda _, then: then(), PaymentPriority(int)),
+        [],
+        set(),
+        0,
+    )
 
     def steps(call):
         nonlocal most

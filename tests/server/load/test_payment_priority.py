@@ -20,7 +20,7 @@ from raftpay.server.rpc.rpc_calls import RpcCall
 from raftpay.server.rpc.rpc_server import RpcServer
 from raftpay.wire.rpc import encode_request
 from raftpay_lab.sim.world.runtime import NodeLoop, SimScheduler
-from tests.server.fake_connections import GREEDY, MODEST, Collected, connect
+from tests.server.fake_connections import GREEDY, MODEST, Collected, RunningNode, connect
 
 STEP_S = 10 * COSTLY_S
 
@@ -32,7 +32,7 @@ class Node:
         self.schedule, self.loop = schedule, NodeLoop(schedule, rate=1.0, offset_s=0.0)
         schedule.enter(self.loop)
         self.priority = PaymentPriority(count().__next__ if is_log_growing else int)
-        self.queries = QueryScheduler("n1", lambda _, then: then(), self.priority)
+        self.queries = QueryScheduler("n1", RunningNode(), lambda _, then: then(), self.priority)
         self.server = RpcServer(LimitsConfig(), self._begin, dict, lambda _: "", self.priority)
         self.steps, self.calls = [], []
 
@@ -82,7 +82,7 @@ def test_a_short_slice_ends_in_time_although_uvloop_counts_whole_milliseconds():
     uvloop = pytest.importorskip("uvloop", reason="uvloop is installed only on Linux")
 
     async def count_slices():
-        queries = QueryScheduler("n1", lambda _, then: then(), PaymentPriority(count().__next__))
+        queries = QueryScheduler("n1", RunningNode(), lambda _, then: then(), PaymentPriority(count().__next__))
         done = asyncio.Event()
 
         def steps():

@@ -14,13 +14,13 @@ from raftpay.server.rpc.calls import Call
 from raftpay.server.rpc.rpc_calls import RpcCall
 from raftpay.server.rpc.rpc_server import BULK_BYTES, BULK_PER_TURN, RpcServer
 from raftpay.wire.rpc import encode_request
-from tests.server.fake_connections import Collected, Line
+from tests.server.fake_connections import Collected, Line, RunningNode
 from tests.waiting import until
 
 
 async def test_a_query_waits_for_one_step_of_each_other_connection() -> None:
     """And not for the hundred queries, of a thousand steps each, that one of them has asked before."""
-    queries = QueryScheduler("n1", lambda job, then: then(), PaymentPriority(int))
+    queries = QueryScheduler("n1", RunningNode(), lambda job, then: then(), PaymentPriority(int))
     greedy, modest = Collected(), Collected()
     steps_done = steps_before_modest = 0
 
@@ -51,7 +51,7 @@ async def test_a_query_waits_for_one_step_of_each_other_connection() -> None:
 
 async def test_a_balance_that_waits_for_the_disk_holds_up_no_other():
     jobs, answered = [], []
-    queries = QueryScheduler("n1", lambda job, then: jobs.append(then), PaymentPriority(int))
+    queries = QueryScheduler("n1", RunningNode(), lambda job, then: jobs.append(then), PaymentPriority(int))
     gateway = Collected()
 
     def answer(call, name):
@@ -74,7 +74,7 @@ async def test_a_balance_that_waits_for_the_disk_holds_up_no_other():
 
 async def test_a_query_that_waits_for_the_disk_holds_up_only_its_own_connection() -> None:
     jobs = []
-    queries = QueryScheduler("n1", lambda job, then: jobs.append((job, then)), PaymentPriority(int))
+    queries = QueryScheduler("n1", RunningNode(), lambda job, then: jobs.append((job, then)), PaymentPriority(int))
     reader, other = Collected(), Collected()
 
     def answer(call: Call, *, is_cold: bool) -> Iterator[None]:
@@ -96,7 +96,7 @@ async def test_a_query_that_waits_for_the_disk_holds_up_only_its_own_connection(
 
 async def test_long_work_holds_up_only_work_of_its_kind_and_is_refused_at_the_end() -> None:
     jobs, begun = [], []
-    queries = QueryScheduler("n1", lambda job, then: jobs.append(then), PaymentPriority(int))
+    queries = QueryScheduler("n1", RunningNode(), lambda job, then: jobs.append(then), PaymentPriority(int))
     client = Collected()
 
     def answer(call: Call, kinds: str) -> Iterator[object]:
@@ -122,7 +122,7 @@ async def test_long_work_holds_up_only_work_of_its_kind_and_is_refused_at_the_en
 
 
 async def test_a_query_that_raises_is_the_only_one_refused() -> None:
-    queries = QueryScheduler("n1", lambda job, then: then(), PaymentPriority(int))
+    queries = QueryScheduler("n1", RunningNode(), lambda job, then: then(), PaymentPriority(int))
     client = Collected()
 
     def answer(call: Call, reply: int) -> Iterator[None]:
@@ -173,7 +173,7 @@ async def test_bulk_senders_are_read_in_parts_and_only_a_few_per_loop_iteration(
 )
 async def test_the_next_queries_of_a_connection_share_a_wait_for_pages_and_keep_their_order(has_room, expected) -> None:
     added = []
-    queries, reader = QueryScheduler("n1", lambda job, then: then(), PaymentPriority(int)), Collected()
+    queries, reader = QueryScheduler("n1", RunningNode(), lambda job, then: then(), PaymentPriority(int)), Collected()
     # On a busy machine the slice could end before the queries are added.
     queries._now_s = float
 

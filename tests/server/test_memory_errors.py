@@ -1,0 +1,79 @@
+"""No node answers from state that a failed allocation may have changed."""
+
+import asyncio
+from concurrent.futures import Future
+from types import SimpleNamespace
+
+import pytest
+
+from raftpay import AsyncClient, ClientError, Transfer
+from raftpay.backup.worker import StoreWorker
+from raftpay.failover.standby import StandbyFollower
+from raftpay.server.load.payment_priority import PaymentPriority
+from raftpay.server.load.query_scheduler import QueryScheduler
+from raftpay.server.process import _stop_at_once
+from raftpay.server.rpc.rpc_calls import RpcCall
+from raftpay.storage.background import StepThread
+from tests.server.fake_connections import Collected, RunningNode
+from tests.waiting import until
+
+
+def run_out_of_memory(*_arguments, **_options):
+    raise MemoryError
+
+
+@pytest.mark.parametrize(("error", "stops"), [(MemoryError, True), (KeyError, False)])
+async def test_no_query_is_answered_after_one_has_run_out_of_memory(error, stops):
+    node = RunningNode()
+    queries = QueryScheduler("n1", node, lambda _, then: then(), PaymentPriority(int))
+    failing, following = RpcCall(Collected(), 1), RpcCall(Collected(), 1)
+
+    def fail():
+        raise error
+        yield
+
+    def answer():
+        yield
+        following.answer("a balance")
+
+    queries.add(following, answer())
+    queries.add(failing, fail())
+    await until(lambda: not queries.count)
+
+    assert failing.is_refused
+    assert (node.failure.done(), following.is_refused) == (stops, stops)
+
+
+async def test_the_check_of_a_write_stops_the_node(run_cluster, monkeypatch):
+    monkeypatch.setattr("raftpay.server.writes.quotas.Quotas._count_new", run_out_of_memory)
+    async with run_cluster("[limits]\nopen_holds_max = 1\n") as cluster:
+        leader = await cluster.leader()
+        async with AsyncClient([leader.node_config.client], deadline_s=0.3) as client:
+            with pytest.raises(ClientError):
+                await client.create_transfers([Transfer.hold(id_, "a", "b", 1, timeout_s=0) for id_ in "xy"])
+
+        assert isinstance(await leader.wait_failed(), MemoryError)
+
+
+async def test_work_in_a_thread_stops_the_node_before_its_caller_goes_on():
+    loop = asyncio.get_running_loop()
+    node = SimpleNamespace(raft=RunningNode())
+    loop.set_exception_handler(lambda _, context: _stop_at_once(node, Future(), context))
+    was_stopped = loop.create_future()
+    thread = StepThread(loop)
+
+    thread.submit(map(run_out_of_memory, [None]), lambda _: was_stopped.set_result(node.raft.failure.done()))
+
+    assert await was_stopped
+    thread.stop()
+
+
+async def test_the_jobs_of_a_backup_and_a_standby_stop_the_node():
+    backup = SimpleNamespace(_replica=SimpleNamespace(raft=RunningNode()))
+    standby = SimpleNamespace(_raft=RunningNode(), _has_taken_over=run_out_of_memory)
+
+    await StoreWorker.repeat(backup, "a job", run_out_of_memory, None)
+    await StandbyFollower._run(standby)
+
+    assert backup._replica.raft.failure.done()
+    assert standby._raft.failure.done()
