@@ -63,6 +63,10 @@ class QueuedWrite(Struct, eq=False):
     # The ids of the transfers that the write settles or reverses, and that were in memory when it passed
     # history_gate.py. They are checked again before the write is logged.
     targets_in_memory: Sequence[str] = ()
+    # For missing_accounts.py: the accounts that a limited caller debits, and that did not exist at its scope check.
+    missing_accounts: frozenset[str] = frozenset()
+    # The accounts without a limit that this write opens, or None until that module needs them.
+    unlimited_accounts: frozenset[str] | None = None
 
     def command_alone(self) -> bytes:
         """Return a command with only this request and an arbitrary time, to find out which rows it needs."""

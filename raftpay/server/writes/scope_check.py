@@ -42,8 +42,12 @@ def screened(ledger: Ledger, request: CheckedRequest, caller_name: str) -> Check
     return replace(request, unchecked_positions=doubtful)
 
 
-def write_violation(ledger: Ledger, request: CheckedRequest, caller_name: str, prefix: str) -> Slices[str]:
+def write_violation(
+    ledger: Ledger, request: CheckedRequest, caller_name: str, prefix: str, missing_accounts: set[str]
+) -> Slices[str]:
     """Return why the ledger's state forbids a limited caller these transfers or transactions, or "" if it does not.
+
+    The accounts that they debit, but that do not exist, are added to `missing_accounts`.
 
     This generator may read the disk, and yields between the steps of a large request.
     """
@@ -95,6 +99,7 @@ def write_violation(ledger: Ledger, request: CheckedRequest, caller_name: str, p
         return complaint
     targets = [(event, target) for event, target in new_events if target is not None]
     complaint = yield from _target_violation(ledger, caller_name, targets, prefix)
+    missing_accounts.update(id_ for id_ in set(debited) if id_ and not ledger.queries.has_account(id_))
     return complaint or _first_violation(scope.debit_violation, debited)
 
 
@@ -190,6 +195,10 @@ class ScopeCheck:
 
     def check(self, write: QueuedWrite) -> Slices[None]:
         call = write.call
-        complaint = yield from write_violation(self._ledger, write.request, call.caller.name, write.prefix)
+        missing_accounts = set[str]()
+        complaint = yield from write_violation(
+            self._ledger, write.request, call.caller.name, write.prefix, missing_accounts
+        )
+        write.missing_accounts = frozenset(missing_accounts)
         if complaint:
             call.refuse(FORBIDDEN, scope_refusal(call.caller.name, write.prefix, complaint))

@@ -217,10 +217,8 @@ class TransferScope:
     def debit_violation(self, account_id: str) -> str:
         """Return why the caller may not debit this account of its own."""
         account = self._number_of(account_id)
-        # A missing account is refused too, because it could be opened without a limit before this write is applied.
-        if account == cells.NOT_FOUND:
-            return f"there is no account {account_id!r} to debit. Correct the id or open the account, and send it again"
-        if not self._tables.accounts.guards_of(account) & LIMITS_DEBITS:
+        # A missing account is left to the ledger, which refuses only this event (missing_accounts.py).
+        if account != cells.NOT_FOUND and not self._tables.accounts.guards_of(account) & LIMITS_DEBITS:
             return (
                 f"{account_id!r} has no overdraft limit, so a debit could create money. Use an account that was opened "
                 "with --no-overdraft or --overdraft-limit, or send it with a token for all accounts"
@@ -276,7 +274,7 @@ class TransferScope:
                 return False
         # A hold's total can fall, so any new total counts as a raise here.
         debited = self.debited(event, target, 0)
-        if debited and self.debit_violation(debited):
+        if debited and (self._number_of(debited) == cells.NOT_FOUND or self.debit_violation(debited)):
             return False
         credited = self.reversibly_credited(event, target)
         return not credited or (self._number_of(credited) != cells.NOT_FOUND and not self.credit_violation(credited))

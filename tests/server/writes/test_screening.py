@@ -159,11 +159,14 @@ class World:
             return
         prefix, verdicts = self.ledger.access[name].accounts, []
         for one in (request, after := screened(self.ledger, request, name)):
+            missing = set()
             complaint = scope_violation(operation, USED_BY_BATCH[operation], one, prefix)
-            verdicts.append(complaint or run_slices(write_violation(self.ledger, one, name, prefix)))
+            verdicts.append(
+                complaint or run_slices(write_violation(self.ledger, one, name, prefix, missing)) or missing
+            )
         assert verdicts[0] == verdicts[1], (name, events)
         way = "not" if after.unchecked_positions is None else "partly" if after.unchecked_positions else "wholly"
-        self.counts[f"{way} {'refused' if verdicts[0] else 'passed'}"] += 1
+        self.counts[f"{way} {'refused' if isinstance(verdicts[0], str) else 'passed'}"] += 1
 
 
 @pytest.mark.parametrize("seed", range(6))

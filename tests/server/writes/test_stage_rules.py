@@ -159,7 +159,7 @@ def test_a_leader_that_is_not_ready_gives_no_verdict(node):
 @pytest.mark.parametrize(("size_kib", "pause_count"), [(64, 0), (65, 4)])
 def test_the_scope_check_of_a_large_write_lets_payments_pass_between_its_steps(node, size_kib, pause_count):
     def steps(request):
-        return len(list(write_violation(node.ledger, request, "shop", "bank")))
+        return len(list(write_violation(node.ledger, request, "shop", "bank", set())))
 
     small = check_create_transfers(msgpack.encode([PAYMENT]))
 
