@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from raftpay import (
     Account,
-    AccountFlag,
     AccountRecord,
     Change,
     Client,
@@ -96,8 +95,7 @@ def dry_run(client: Client, transaction: Transaction) -> TransactionOutcome:
 
 def copy_account(account: AccountRecord, copy: Client) -> None:
     id_, other = account.id, f"dry-run:{account.currency}"
-    is_limited = account.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
-    limit: dict[str, Any] = {"overdraft_limit": 2**62} if is_limited else {}
+    limit: dict[str, Any] = {} if account.overdraft_limit is None else {"overdraft_limit": 2**62}
     opened = [Account(other, account.currency), Account(id_, account.currency, flags=account.flags, **limit)]
     copy.create_accounts(opened).raise_for_refusal()
     totals = [
@@ -107,7 +105,7 @@ def copy_account(account: AccountRecord, copy: Client) -> None:
         Transfer.hold(new_id(), id_, other, account.debits_pending, timeout_s=0),
     ]
     copy.create_transfers(totals).raise_for_refusal()
-    if is_limited:
+    if account.overdraft_limit is not None:
         copy.operate(OperatorAction.FORCE_OVERDRAFT_LIMIT, id_, account.overdraft_limit)
     if account.status == "frozen":
         copy.operate(OperatorAction.FREEZE, id_)

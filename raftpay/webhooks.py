@@ -159,8 +159,7 @@ def _event_of(view: _Json) -> WebhookEvent:
     if account := view.get("account"):
         flags = _bits(AccountFlag, account["flags"])
         created_at = _nanoseconds(account["created_at"])
-        limit = account["overdraft_limit"] or 0
-        event["account"] = account | {"flags": flags, "created_at": created_at, "overdraft_limit": limit}
+        event["account"] = account | {"flags": flags, "created_at": created_at}
     if transfer := view.get("transfer"):
         event["transfer"] = _transfer_of(transfer)
     if transaction := view.get("transaction"):

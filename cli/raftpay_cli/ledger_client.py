@@ -120,12 +120,7 @@ def record_json(record: Record) -> dict[str, Any]:
         conditions = [msgspec.structs.asdict(condition) for condition in record.conditions]
         return {**msgspec.to_builtins(record), "legs": [*map(record_json, record.legs)], "conditions": conditions}
     if isinstance(record, AccountRecord):
-        limit = record.overdraft_limit if record.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS else None
-        return {
-            **msgspec.structs.asdict(record),
-            "flags": names_of(AccountFlag, record.flags),
-            "overdraft_limit": limit,
-        }
+        return {**msgspec.structs.asdict(record), "flags": names_of(AccountFlag, record.flags)}
     formatted = {
         "flags": names_of(TransferFlag, record.flags),
         "value_date": record.value_date and str(record.value_date),

@@ -84,8 +84,7 @@ class ChangeEncoder:
     event is equal, not just its cursor.
     """
 
-    def __init__(self, view: Callable[[Change, Units], ChangeView] = ChangeView.of) -> None:
-        self._view = view
+    def __init__(self) -> None:
         # The two generations. Each maps a cursor to the event, the units with which it was encoded, and its JSON.
         self._newer: dict[str, tuple[Change, Units, bytes]] = {}
         self._older = self._newer.copy()
@@ -103,7 +102,7 @@ class ChangeEncoder:
             self._older = self._newer
             self._newer = {}
             self._size_bytes = 0
-        body = _encode(self._view(change, units))
+        body = _encode(ChangeView.of(change, units))
         self._newer[change.cursor] = change, units, body
         self._size_bytes += len(body)
         return body

@@ -13,8 +13,6 @@ import msgspec
 from msgspec import Struct
 
 from raftpay.errors import RaftpayError
-from raftpay.ledger.flags import LIMITS_DEBITS
-from raftpay.ledger.records import AccountRecord
 
 
 def to_jsonable(value: object) -> Any:
@@ -28,10 +26,7 @@ def to_jsonable(value: object) -> Any:
     for an iterator, because that of `changes` never ends.
     """
     if isinstance(value, Struct):
-        fields = {name: to_jsonable(getattr(value, name)) for name in _attributes_of(type(value))}
-        if isinstance(value, AccountRecord) and not value.flags & LIMITS_DEBITS:
-            fields["overdraft_limit"] = None
-        return fields
+        return {name: to_jsonable(getattr(value, name)) for name in _attributes_of(type(value))}
     if isinstance(value, RaftpayError):
         details = {name: detail for name, detail in vars(value).items() if not name.startswith("_")}
         return {"error": type(value).__name__, "message": str(value), **to_jsonable(details)}

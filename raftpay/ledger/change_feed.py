@@ -197,8 +197,8 @@ class TransferColumns(Struct, frozen=True, omit_defaults=True):
 class PackedPage(ChangePage, frozen=True):
     """A ChangePage that holds some of its events in `columns`. `unpacked` merges them back into `items`.
 
-    The events have the kinds of their rows, and `unpacked` applies CHANGED_HOLD_KINDS. So a reader gets the same kinds
-    from every node, whichever release that runs.
+    The events have the kinds of their rows, and `unpacked` applies CHANGED_HOLD_KINDS. The node does that for the
+    operation `changes`, and the client for `packed_changes`, whose readers derive a hold's status from its row's kind.
     """
 
     columns: list[TransferColumns] = field(default_factory=list)

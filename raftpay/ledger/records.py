@@ -8,7 +8,7 @@ from datetime import date
 from typing import Final, Generic, Literal, TypeVar
 
 from msgspec import Struct
-from msgspec.structs import astuple
+from msgspec.structs import astuple, force_setattr
 
 from raftpay.ledger.flags import LIMITS_CREDITS, LIMITS_DEBITS, PENDING, POST, VOID
 from raftpay.ledger.internal_accounts import are_internal
@@ -54,7 +54,7 @@ class AccountRecord(Struct, frozen=True, gc=False):
     """The current state of an account. Amounts are in minor units, and created_at is in nanoseconds since the epoch.
 
     overdraft_limit: the current limit, which an operator may have changed since the account was opened. An account
-    without DEBITS_MUST_NOT_EXCEED_CREDITS has no limit. It has 0 here, and null in JSON.
+    without DEBITS_MUST_NOT_EXCEED_CREDITS has no limit, and None here.
     by: the caller who opened the account, named as in TransferRecord.
     """
 
@@ -63,7 +63,7 @@ class AccountRecord(Struct, frozen=True, gc=False):
     code: int
     reference: str
     flags: int
-    overdraft_limit: int
+    overdraft_limit: int | None
     status: AccountStatus
     created_at: int
     debits_pending: int
@@ -72,6 +72,11 @@ class AccountRecord(Struct, frozen=True, gc=False):
     credits_posted: int
     metadata: dict[str, str] = {}
     by: str = ""
+
+    def __post_init__(self) -> None:
+        # The ledger's tables and the wire have 0 for no limit.
+        if not self.flags & LIMITS_DEBITS:
+            force_setattr(self, "overdraft_limit", None)
 
     def __hash__(self) -> int:
         return hash((self.id, self.debits_posted, self.credits_posted))
@@ -91,7 +96,7 @@ class AccountRecord(Struct, frozen=True, gc=False):
         """
         if self.status != "open":
             return 0
-        if self.flags & LIMITS_DEBITS:
+        if self.overdraft_limit is not None:
             return max(0, spendable(self.balance, self.debits_pending, self.overdraft_limit))
         if self.flags & LIMITS_CREDITS:
             return max(0, -self.balance - self.credits_pending)

@@ -42,7 +42,7 @@ def as_opened(then: AccountRecord, *, is_last: bool) -> Account:
     metadata = then.metadata or None
     # `created_at` goes into the request's `timestamp`, which a replay uses only if the account was imported.
     return Account(
-        then.id, then.currency, then.code, flags, then.reference, then.overdraft_limit, then.created_at, metadata
+        then.id, then.currency, then.code, flags, then.reference, then.overdraft_limit or 0, then.created_at, metadata
     )
 
 

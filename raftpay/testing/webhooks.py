@@ -4,7 +4,7 @@ import time
 
 import msgspec
 
-from raftpay.app.views import relayed_view
+from raftpay.app.views import ChangeView
 from raftpay.ledger import Change
 from raftpay.money.units import NO_UNITS, Units
 from raftpay.webhooks import decode_secrets, encode_body, signature_headers
@@ -15,5 +15,5 @@ def webhook_request(change: Change, secret: str, *, units: Units = NO_UNITS) -> 
 
     units: `Client.units()`, if your receiver reads the `decimals` of your own units.
     """
-    body = encode_body(change.kind, change.time, msgspec.json.encode(relayed_view(change, units)))
+    body = encode_body(change.kind, change.time, msgspec.json.encode(ChangeView.of(change, units)))
     return body, signature_headers(change.cursor, body, decode_secrets(secret, "secret"), int(time.time()))

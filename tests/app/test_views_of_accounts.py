@@ -1,11 +1,16 @@
-"""An account without a limit shows none in JSON, except to the receivers of a relay."""
+"""An account without a limit shows none, wherever it is read."""
+
+import json
 
 import pytest
 
-from raftpay import Account, AccountFlag, to_jsonable
-from raftpay.app.views import AccountView, ChangeView, relayed_view
-from raftpay.money.units import NO_UNITS
+from raftpay import Account, AccountFlag, AccountsQuery, to_jsonable
+from raftpay.app.views import AccountView, ChangeView
+from raftpay.testing import webhook_request
+from raftpay.webhooks import verify
 from raftpay_cli.ledger_client import record_json
+
+SECRET = "whsec_" + "A" * 43 + "="
 
 
 @pytest.mark.parametrize(
@@ -19,4 +24,8 @@ def test_only_an_account_with_a_limit_shows_one(raftpay_memory, flags, limit):
 
     assert record_json(opened.account)["overdraft_limit"] == to_jsonable(opened.account)["overdraft_limit"] == limit
     assert AccountView.of(opened.account).overdraft_limit == ChangeView.of(opened).account.overdraft_limit == text
-    assert relayed_view(opened, NO_UNITS).account.overdraft_limit == "0"
+    records = [opened.account, *raftpay_memory.lookup_accounts(["a"]), *raftpay_memory.iter_accounts(AccountsQuery())]
+    assert [record.overdraft_limit for record in records] == [limit] * 3
+    body, headers = webhook_request(opened, SECRET)
+    assert json.loads(body)["data"]["account"]["overdraft_limit"] == text
+    assert verify(body, headers, SECRET)[0].account.overdraft_limit == limit

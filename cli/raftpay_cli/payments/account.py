@@ -250,7 +250,7 @@ def _detail_rows(record: AccountRecord) -> Iterator[tuple[str, str | Text]]:
     yield "posted", f"{amount(record.credits_posted)} credited, {amount(record.debits_posted)} debited"
     yield "pending", f"{amount(record.credits_pending)} to come in, {amount(record.debits_pending)} to go out"
     flags = AccountFlag(record.flags)
-    if flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS:
+    if record.overdraft_limit is not None:
         yield "overdraft", f"up to {amount(record.overdraft_limit)}"
         available = record.available or 0
         yield "available", amount(available) if record.status == "open" else f"nothing while it is {record.status}"
@@ -265,7 +265,6 @@ def _accounts_table(records: list[AccountRecord]) -> Table:
     numbers = ["balance", "pending in", "pending out", "overdraft"]
     shown = table("account", "currency", "status", *numbers, right=numbers, whole=["currency", "status"])
     for record in records:
-        has_limit = record.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
         shown.add_row(
             record.id,
             record.currency,
@@ -273,6 +272,6 @@ def _accounts_table(records: list[AccountRecord]) -> Table:
             format_amount(record.balance, record.currency),
             format_amount(record.credits_pending, record.currency),
             format_amount(record.debits_pending, record.currency),
-            format_amount(record.overdraft_limit, record.currency) if has_limit else "free",
+            "free" if record.overdraft_limit is None else format_amount(record.overdraft_limit, record.currency),
         )
     return shown

@@ -15,14 +15,15 @@ ledger's time. Rows never change, so a position means the same on every node tha
 import re
 from collections import Counter
 from collections.abc import Sequence
+from copy import copy
 from functools import cached_property
-from typing import Final
+from typing import Any, Final
 
 from msgspec import Raw, msgpack
-from msgspec.structs import replace
+from msgspec.structs import force_setattr, replace
 
 from raftpay.errors import CursorLost, NotCommitted, TooLargeError
-from raftpay.ledger import AccountRecord, Ledger, Page, TransactionRecord, TransferRecord
+from raftpay.ledger import AccountRecord, AccountsQuery, Ledger, Page, TransactionRecord, TransferRecord
 from raftpay.ledger.change_feed import LedgerPosition
 from raftpay.ledger.days import OFFSET_SETTING, Calendar, date_of
 from raftpay.ledger.query.report_queries import end_of_cursor
@@ -75,6 +76,19 @@ def _lineage_text(lineage: int) -> str:
 _encode: Final = msgpack.Encoder().encode
 
 
+def for_wire(record: AccountRecord) -> AccountRecord:
+    """Return the record as the protocol has it, with the limit 0 for none. Decoding it makes that None again."""
+    if record.overdraft_limit is None:
+        record = copy(record)
+        force_setattr(record, "overdraft_limit", 0)
+    return record
+
+
+def list_accounts(ledger: Ledger, query: AccountsQuery, *, is_limited: bool) -> Slices[Page[AccountRecord]]:
+    page = yield from ledger.queries.list_accounts(query, is_limited=is_limited)
+    return replace(page, items=list(map(for_wire, page.items)))
+
+
 class LookupReply:
     """Looks up records by id for a caller limited to `prefix`, and raises TooLargeError if the reply gets too long.
 
@@ -98,7 +112,7 @@ class LookupReply:
             self._count(len(_encode([account.metadata for account in part if account and account.metadata])))
             part = self._queries.lookup_accounts(self._ids[len(records) : len(records) + ROWS_PER_SLICE], details)
             records += part
-        return records
+        return [record and for_wire(record) for record in records]
 
     def transfers(self) -> Slices[list[TransferRecord | None]]:
         def keep(record: TransferRecord) -> TransferRecord | None:
@@ -139,7 +153,7 @@ class LookupReply:
 _POSITION: Final = re.compile(r"([0-9a-f]{1,16})-([0-9]{1,18})-([0-9]{1,18})-([0-9]{1,19})")
 
 
-def sum_part(ledger: Ledger, lineage: int, request: BalancesRequest) -> Slices[dict[str, object]]:
+def sum_part(ledger: Ledger, lineage: int, request: BalancesRequest) -> Slices[dict[str, Any]]:
     """Compute one part of a balances query, in the form of a SumPart. Sums are strings, as they may exceed 64 bits.
 
     `work_max` is the part's budget of work. The client asks for the next part with the reply's `progress`.

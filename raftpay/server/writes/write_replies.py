@@ -40,7 +40,7 @@ from raftpay.money.units import units_in
 from raftpay.protocol import AccountUpdate, ClosePeriodRequest, OperateRequest
 from raftpay.protocol.replies import ReturnedRecords
 from raftpay.server.load.query_scheduler import LIGHT_ROWS_MAX, PendingQuery
-from raftpay.server.queries.query_replies import period_lock
+from raftpay.server.queries.query_replies import for_wire, period_lock
 from raftpay.server.queries.reads import LinearizableReads
 from raftpay.server.rpc.calls import UNKNOWN, Call, CallProxy
 from raftpay.server.writes.account_scope import is_visible_to
@@ -237,7 +237,7 @@ class RecordReturningCall(CallProxy):
             details = yield from self._ledger.queries.account_details([id_])
             (record,) = self._ledger.queries.lookup_accounts([id_], details)
             # Omit accounts that the caller can create but not read, such as the internal ones of `raftpay pay`.
-            items.append(self._count_record(record) if record and is_shown(id_, self._prefix) else None)
+            items.append(self._count_record(for_wire(record)) if record and is_shown(id_, self._prefix) else None)
         return items
 
     def _fill_in_records(
