@@ -85,11 +85,10 @@ async def record_view[Record: view_cache.AnyRecord, View](
     return (await view_cache.views_of(call.client, view, [record]))[0]
 
 
-def check_outcome(call: ApiCall, outcome: Outcome[Result], *, flags: int = 0, is_transaction: bool = False) -> None:
+def check_outcome(call: ApiCall, outcome: Outcome[Result]) -> None:
     """Set the reply's status from the outcome of a write. Raises ProblemError for a refusal.
 
-    A new record gets 201. One that an earlier request has created gets 200 and the header Idempotent-Replayed. The
-    transfer's `flags` and `is_transaction` are needed to tell whether a refusal has spent the id.
+    A new record gets 201. One that an earlier request has created gets 200 and the header Idempotent-Replayed.
     """
     if outcome.result == 0:  # 0 is CREATED in every result enum.
         call.status = 201
@@ -99,9 +98,7 @@ def check_outcome(call: ApiCall, outcome: Outcome[Result], *, flags: int = 0, is
             raise problem("precondition", detail, field="If-None-Match")
         call.headers[REPLAYED] = "true"
     else:
-        refused = refusal(
-            outcome.result, reason=outcome.reason, flags=flags, is_transaction=is_transaction, is_repeat=call.is_repeat
-        )
+        refused = refusal(outcome)
         # The header confirms to the sender of a repeat that this refusal has not spent the id. An ordinary request
         # would have spent it if `retry` is "same_id", and it was unusable already if `retry` is "new_id". The other
         # refusals get no header: they spend no id even in an ordinary request.

@@ -22,11 +22,12 @@ from raftpay.errors import NotCommitted, ProtocolError, Rejected, TooLargeError
 from raftpay.ledger import LOCAL_CALLER, TIME_MAX, Ledger, Results
 from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.slices import run_slices
-from raftpay.protocol import LineageInfo, Operation, Operations, Role, Welcome
+from raftpay.protocol import LineageInfo, NewUnit, Operation, Operations, Role, Welcome
 from raftpay.protocol.ledger_state import LedgerState
 from raftpay.server.queries.ledger_queries import QUERIES, QueryContext, QueryFunction, changes_page
 from raftpay.server.queries.query_replies import ledger_clock, strip_lineage
 from raftpay.server.rpc.calls import INVALID, RESTORED, TOO_LARGE, UNAVAILABLE, UNKNOWN, UNSUPPORTED, Call
+from raftpay.server.writes.action_checks import check_unit_is_unused
 from raftpay.server.writes.ledger_actions import ActionRequest, check_action
 from raftpay.server.writes.reply_kinds import AppliedTransactions, TransactionsReply, reply_to
 from raftpay.server.writes.requests import CheckedRequest, build_command, with_caller
@@ -113,7 +114,11 @@ class InMemoryLedger:
         if isinstance(request, CheckedRequest):
             self._write(call, request, is_action=False)
         elif isinstance(request, ActionRequest):
-            self._write(call, check_action(request, LOCAL_CALLER), is_action=True)
+            checked = check_action(request, LOCAL_CALLER)
+            # The other check of action_checks.py is about losses, which this ledger never has.
+            if isinstance(request, NewUnit):
+                run_slices(check_unit_is_unused(self._ledger, request))
+            self._write(call, checked, is_action=True)
         elif operation is Operations.lineage:
             call.answer(LineageInfo(_LEDGER_ID, lineage=0, is_admitted=True, losses=[]))
         elif operation in QUERIES:

@@ -75,7 +75,7 @@ def test_a_unit_counts_in_whole_numbers_until_its_decimals_are_recorded(web, mon
     assert [web.get(f"/v1/accounts/{ann}")[name] for name in ("balance", "decimals")] == ["507", 0]
 
     assert "--in-use" in raftpay("unit", "set", "MILES", "2").stderr
-    assert "closed periods" in raftpay("unit", "set", "MILES", "2", "--in-use").stderr
+    run("unit", "set", "MILES", "2", "--in-use")
 
     assert [web.get(f"/v1/accounts/{ann}")[name] for name in ("balance", "decimals")] == ["507", 2]
 

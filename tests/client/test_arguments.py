@@ -62,7 +62,7 @@ def changed(**fields: object) -> Transfer:
         (lambda c: c.create_transfers([GOOD], deadline_s=0), "deadline_s: found 0"),
         (lambda c: c.create_transfers([GOOD], deadline_s=float("nan")), "deadline_s: found nan"),
         (lambda c: c.create_transfers([GOOD], deadline_s="1"), "deadline_s: found '1'"),
-        (lambda c: c.operate("freeze", "a"), "action: .*found str"),
+        (lambda c: c.operate("thaw", "a"), "action: .*one of freeze"),
         (lambda c: c.operate(99, "a"), "action: .*99"),
         (lambda c: c.operate(1, 7), "account_id: .*found int"),
         (lambda c: c.operate(3, "a", 1.5), "overdraft_limit: .*found float"),

@@ -3,9 +3,9 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
-from raftpay import Account, AccountFlag, NotCommitted, OutcomeUnknown, Transfer
-from raftpay.client.core import ClientCore
+from raftpay import Account, AccountFlag, NotCommitted, OutcomeUnknown, Transaction, Transfer, TransferFlag
 from raftpay.testing import AsyncInMemoryClient, InMemoryClient
 
 
@@ -62,11 +62,45 @@ def test_a_retried_hold_is_false_if_it_has_ended_without_paying(client, call, st
 
 
 def test_only_a_retried_hold_is_looked_up_and_its_outcome_is_unknown_if_that_fails(call, monkeypatch):
-    async def fail(*_, **__):
+    def fail(*_):
         raise NotCommitted("no node answers")
 
-    monkeypatch.setattr(ClientCore, "_look_up", fail)
+    monkeypatch.setattr("raftpay.client.core.encode_ids", fail)
 
     assert call("hold", "new", "kim", "shop", 100, timeout_s=60)
     with pytest.raises(OutcomeUnknown, match="was placed earlier"):
         call("hold", "job", "kim", "shop", 100, timeout_s=60)
+
+
+def test_only_the_hold_that_has_ended_is_refused_in_a_retried_list(client, call):
+    events = [
+        Transfer("fee", "kim", "shop", 1),
+        Transfer.hold("short", "kim", "shop", 5, timeout_s=1),
+        Transfer.hold("long", "kim", "shop", 5, timeout_s=600),
+    ]
+    assert call("create_transfers", events)
+    client.advance(2)
+
+    retried = call("create_transfers", events)
+
+    assert [outcome.result.wire_name for outcome in retried] == ["exists", "pending_transfer_expired", "exists"]
+    assert [(position, outcome.retry) for position, outcome in retried.refused()] == [(1, "look_first")]
+    assert not retried
+
+
+def test_a_retry_succeeds_if_its_caller_expects_no_reservation(client, call):
+    undone = [Transfer.hold("test", "kim", "shop", 5, timeout_s=0), Transfer.void("undo", "test")]
+    with_fee = Transaction("order", [Transfer("", "kim", "shop", 1), Transfer.hold("", "kim", "shop", 5, timeout_s=1)])
+    assert call("create_transfers", undone)
+    assert call("create_transaction", with_fee)
+    client.advance(2)
+    assert client.lookup_transfers(["order/1"])[0].pending_status == "expired"
+    client.advance(2)
+    imported = Transfer("old", "kim", "shop", 5, flags=TransferFlag.PENDING | TransferFlag.IMPORTED)
+    imported = replace(imported, timestamp=client.clock().time - 10**6)
+    assert call("create_transfer", imported)
+    assert client.void("end", "old")
+
+    assert call("create_transfers", undone)
+    assert call("create_transaction", with_fee)
+    assert call("create_transfer", imported)

@@ -4,7 +4,7 @@
 sets the time zone in which the ledger's days end.
 
 The ledger's `PeriodLock` has the last closed day, if any, and that time zone's offset from UTC. Recording a unit and
-closing a period cannot be undone, so those commands ask for an extra option where a mistake is likely.
+closing a period cannot be undone, so those need an extra option where a mistake is likely.
 
 With `follows_switch`, a client also finds a standby cluster that has taken over, if --address lists it.
 """
@@ -18,7 +18,6 @@ import msgspec
 
 from raftpay import money
 from raftpay.app.periods import day_of
-from raftpay.client import Client
 from raftpay.errors import ConfigError
 from raftpay.ledger import PeriodLock
 from raftpay.money.units import setting_of
@@ -48,29 +47,16 @@ def set_unit(settings: CliSettings, code: str, decimals: int, in_use: bool) -> i
     \b
     raftpay unit set USDC 6
 
-    From then on commands and files read and show the unit's amounts with these decimals, even in closed periods. Needs
-    the role controller.
+    From then on commands and files read and show the unit's amounts with these decimals. A unit that has amounts in a
+    closed period is refused, even with --in-use. Needs the role controller.
     """
     setting_of(code, decimals)  # This only validates the arguments, before the cluster is asked.
     minor_unit = f"{money.format(1, code, exponent=decimals)} {code}"
     with open_client(settings, follows_switch=True) as client:
-        # A unit without recorded decimals is shown in whole numbers. With 2 decimals, a stored 150 then shows as 1.50.
-        changes_display = decimals and code not in client.units()
-        if changes_display and not in_use and _has_accounts(client, code):
-            raise ConfigError(
-                f"{code} already has accounts. No stored amount changes, so what is shown as 1 {code} today will read "
-                f"{minor_unit}, permanently and in closed periods too. If that is right, add --in-use"
-            )
-        client.set_unit(code, decimals)
+        client.set_unit(code, decimals, in_use=in_use)
         settings.mark_done(message := f"{code} has {decimals} decimals: its minor unit is {minor_unit}.")
-        if changes_display and in_use:
-            warn(f"what was shown as 1 {code} now reads {minor_unit}, also in the reports of closed periods.")
     emit({"code": code, "decimals": decimals}, is_json=settings.is_json, table=lambda: [message])
     return ExitCode.OK
-
-
-def _has_accounts(client: Client, currency: str) -> bool:
-    return any(line.currency == currency for line in client.trial_balance().totals)
 
 
 @unit.command("list")
@@ -112,7 +98,7 @@ def close(settings: CliSettings, day: str, confirm: str | None, mid_month: bool)
     raftpay period close 2026-01-31 --confirm 2026-01-31
 
     From then on the ledger refuses transfers whose value date is a closed day, and imports of history for closed days.
-    Needs the role controller.
+    No period can be closed while a loss is open. Needs the role controller.
     """
     with as_usage_errors(day="DAY"):
         through = day_of(day, "day")

@@ -5,17 +5,16 @@ Those that create something end in an EventCreation (creation.py), which batches
 """
 
 import asyncio
-import time
 from collections.abc import Coroutine, Mapping, Sequence
 from datetime import date
 from functools import partial
 from typing import Any, Final, Unpack, cast
 
 from raftpay import protocol as rows
-from raftpay.client.arguments import Creatable, invalid
+from raftpay.client.arguments import Creatable, invalid, member_of
 from raftpay.client.core import ClientCore
-from raftpay.client.creation import EventCreation, check_known
-from raftpay.client.outcomes import OPERATOR_RESULTS, EndedHold, Outcome, Outcomes
+from raftpay.client.creation import EventCreation, check_known, unknown_after
+from raftpay.client.outcomes import OPERATOR_RESULTS, Outcome, Outcomes
 from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes, closing_legs, end_holds
 from raftpay.errors import ClientError, OutcomeUnknown, Rejected
 from raftpay.ledger import (
@@ -31,13 +30,10 @@ from raftpay.ledger.flags import FORCED, POST, VOID
 from raftpay.ledger.results import Result, SettingResult
 from raftpay.ledger.types import Id, TransferDetails
 from raftpay.protocol import Operations
+from raftpay.protocol.requests import UnitDecimals
 
 # What follows a write in the same call gets at least this much time, even if the write has used up the deadline.
 _WAIT_S_MIN: Final = 0.001
-_ENDS_OF_HOLDS: Final = {
-    "expired": CreateTransferResult.PENDING_TRANSFER_EXPIRED,
-    "voided": CreateTransferResult.PENDING_TRANSFER_ALREADY_VOIDED,
-}
 
 
 class WriteMethods(ClientCore):
@@ -65,6 +61,8 @@ class WriteMethods(ClientCore):
         More than 8,190 transfers are sent in several requests, which keep their order, so each transfer can build on
         those before it. Such a long list is Rejected if any transfer is LINKED or IMPORTED, because these flags apply
         within one request.
+
+        The retry of a hold that has ended without paying anything is refused, as described for `hold`.
 
         sent_before: pass True if another process or an earlier run may have sent some of these ids, as when a task
             is retried. The call then raises OutcomeUnknown instead of NotCommitted or Rejected, and its `rejection`
@@ -115,31 +113,10 @@ class WriteMethods(ClientCore):
         A retry gives `exists` if the hold is still open, or if any of it was captured. If it has ended without paying
         anything, the outcome is false: `pending_transfer_expired` or `pending_transfer_already_voided`.
         """
-        began_s = time.monotonic()
         transfer = Transfer.hold(id, debit_account, credit_account, amount, timeout_s=timeout_s, **details)
-        outcome = await self.create_transfer(
+        return await self.create_transfer(
             transfer, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
         )
-        if outcome.result is CreateTransferResult.EXISTS:
-            return await self._outcome_of_retried_hold(id, outcome, began_s + self._deadline(deadline_s))
-        return outcome
-
-    async def _outcome_of_retried_hold(
-        self, id: Id, outcome: Outcome[CreateTransferResult], ends_s: float
-    ) -> Outcome[CreateTransferResult]:
-        """Look up a hold that exists, and return a refusal in place of `outcome` if it has ended without paying."""
-        left_s = max(_WAIT_S_MIN, ends_s - time.monotonic())
-        try:
-            (hold,) = await self._look_up(Operations.lookup_transfers, [id], read="linearizable", deadline_s=left_s)
-        except BaseException as error:
-            # The hold is in the ledger, but the caller gets no result. No later error may say that it had no effect.
-            self.transfer_creation.mark_in_doubt(id)
-            if isinstance(error, ClientError):
-                raise _unknown_after("the hold was placed earlier, but is not known to be open", error) from error
-            raise
-        if hold is None or hold.captured or hold.pending_status not in _ENDS_OF_HOLDS:
-            return outcome
-        return EndedHold(_ENDS_OF_HOLDS[hold.pending_status], outcome.timestamp)
 
     async def capture(
         self,
@@ -235,6 +212,8 @@ class WriteMethods(ClientCore):
     ) -> TransactionOutcomes:
         """Make transactions, in order. In each, either all legs take effect or none does. A retry gets the same answer.
 
+        The exception is a transaction of nothing but holds, which have all ended without paying: see `hold`.
+
         sent_before, wait_for_backup: as for create_transfers.
         """
         outcomes = await self._create(
@@ -271,7 +250,7 @@ class WriteMethods(ClientCore):
             await self._ask(Operations.wait_for_backup, rows.Request(), deadline_s=deadline_s)
         except ClientError as error:
             what = "the ledger has answered, but the answer is not known to be in the backup"
-            raise _unknown_after(what, _cause_of(error)) from _cause_of(error)
+            raise unknown_after(what, _cause_of(error)) from _cause_of(error)
 
     def _create[Event: Creatable, ResultKind: Result](
         self,
@@ -401,7 +380,7 @@ class WriteMethods(ClientCore):
 
     async def operate(
         self,
-        action: OperatorAction,
+        action: OperatorAction | str,
         account_id: Id,
         overdraft_limit: int = 0,
         *,
@@ -412,15 +391,22 @@ class WriteMethods(ClientCore):
         These actions have no id, so a retry could undo a later action. If the action may have happened, the call
         therefore raises OutcomeUnknown at once. Look up the account before you send the action again.
         """
-        request = rows.OperateRequest(action, account_id, overdraft_limit)
+        request = rows.OperateRequest(member_of(OperatorAction, action, "action"), account_id, overdraft_limit)
         return _operator_outcome(await self._ask(Operations.operate, request, deadline_s=deadline_s))
 
-    async def set_unit(self, code: str, decimals: int, *, deadline_s: float | None = None) -> None:
+    async def set_unit(
+        self, code: str, decimals: int, *, in_use: bool = False, deadline_s: float | None = None
+    ) -> None:
         """Record the number of decimals (0 to 18) of a custom currency such as USDC. Safe to repeat.
 
-        Raises Rejected if a different number is already recorded for `code`.
+        in_use: pass True to record them although `code` already has accounts. No stored amount changes, so with 2
+            decimals, what has read as 1500 reads as 15.00 from then on.
+
+        Raises Rejected if a different number is already recorded for `code`, if it has accounts and `in_use` is not
+        set, or if it has amounts in a closed period.
         """
-        _, refusal = await self._ask(Operations.set_unit, rows.NewUnit(code, decimals), deadline_s=deadline_s)
+        request = rows.NewUnit(code, decimals, in_use) if in_use else cast(rows.NewUnit, UnitDecimals(code, decimals))
+        _, refusal = await self._ask(Operations.set_unit, request, deadline_s=deadline_s)
         if refusal == SettingResult.CONFLICT:
             raise invalid("decimals", f"{code} has others, which never change: see `raftpay unit list`")
         if refusal:
@@ -432,16 +418,6 @@ def _cause_of(error: ClientError) -> ClientError:
     if isinstance(error, OutcomeUnknown) and error.rejection is not None:
         return error.rejection
     return error
-
-
-def _unknown_after(what: str, cause: ClientError) -> OutcomeUnknown:
-    """Return the error for a write that has its answer, but whose next step has failed."""
-    rejection = cause if isinstance(cause, Rejected) else None
-    return OutcomeUnknown(
-        f"{what}: {cause.args[0]}",
-        "Correct that first, then send the same request again" if rejection else "Send the same request again",
-        rejection=rejection,
-    )
 
 
 def _operator_outcome(reply: tuple[int, int]) -> Outcome[OperatorResult]:

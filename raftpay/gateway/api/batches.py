@@ -43,16 +43,14 @@ class BatchResults(Struct):
 
 
 def _results[ResultKind: Result](
-    call: ApiCall, items: Sequence[Account | Transfer], outcomes: Outcomes[ResultKind]
+    items: Sequence[Account | Transfer], outcomes: Outcomes[ResultKind]
 ) -> list[ItemResult]:
     """Return a result for each item, with a problem for those that were refused."""
     # `outcomes.numbers` has one result number for each item. Look up each distinct number's name only once.
     names = {number: outcomes[outcomes.numbers.index(number)].result.wire_name for number in set(outcomes.numbers)}
     results = [ItemResult(item.id, names[number]) for item, number in zip(items, outcomes.numbers, strict=True)]
     for index, outcome in outcomes.refused():
-        results[index].problem = refusal(
-            outcome.result, reason=outcome.reason, flags=items[index].flags, is_repeat=call.is_repeat
-        )
+        results[index].problem = refusal(outcome)
     return results
 
 
@@ -67,10 +65,10 @@ async def post_batch(call: ApiCall, body: Batch) -> BatchResults:
     transfers: list[ItemResult] = []
     if body.accounts:
         new_accounts = [account_of(item.fields()) for item in body.accounts]
-        accounts = _results(call, new_accounts, await call.client.create_accounts(new_accounts))
+        accounts = _results(new_accounts, await call.client.create_accounts(new_accounts))
     if body.transfers:
         # If accounts were created above, `sent_before` keeps an error from claiming that the batch had no effect.
         new_transfers = [transfer_of(item.fields()) for item in body.transfers]
         outcomes = await call.client.create_transfers(new_transfers, sent_before=bool(accounts))
-        transfers = _results(call, new_transfers, outcomes)
+        transfers = _results(new_transfers, outcomes)
     return BatchResults(sum(item.problem is not None for item in (*accounts, *transfers)), accounts, transfers)

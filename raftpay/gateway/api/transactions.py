@@ -74,12 +74,10 @@ async def _create(call: ApiCall, transaction: Transaction) -> TransactionView:
 async def _view_of_outcome(call: ApiCall, sent: Transaction, outcome: TransactionOutcome) -> TransactionView:
     """Return the transaction as it was stored. A refusal raises ProblemError, which names the leg or condition."""
     try:
-        check_outcome(call, outcome, is_transaction=True)
+        check_outcome(call, outcome)
     except ProblemError as error:
         refused_at = {"legs": outcome.leg, "conditions": outcome.condition}
         error.problem.field = next((f"{name}[{index}]" for name, index in refused_at.items() if index is not None), "")
-        if outcome.sentence != outcome.result.sentence:
-            error.problem.detail = outcome.sentence
         raise
     # The node's reply normally saves a lookup. It has the stored record or, for a new transaction whose legs have no
     # flags, enough to build the record from `sent`. If it has neither, `returned` is None.

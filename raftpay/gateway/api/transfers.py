@@ -181,7 +181,7 @@ def period_of(since: str, until: str) -> Period:
 async def _create(call: ApiCall, transfer: Transfer) -> TransferView:
     """Send a transfer, and return its stored record as JSON. Raises ProblemError if the ledger refuses it."""
     outcome, returned = await call.client.make_transfer(transfer)
-    check_outcome(call, outcome, flags=transfer.flags)
+    check_outcome(call, outcome)
     # The node usually returns the record with the outcome. Otherwise look it up.
     record, units = returned or await read_back(call, call.client.lookup_transfers, transfer.id)
     # A retry gets the same reply as the first request, even after a refund.

@@ -10,9 +10,11 @@ The payers in clients.py report each answer through a `by_...` method, and simul
 from collections import deque
 from collections.abc import Container, Sequence
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from raftpay.client import ClientError, NotCommitted, Outcomes, Rejected, TransactionOutcome
+from raftpay.client.outcomes import EndedHold
+from raftpay.client.transactions import EndedHolds
 from raftpay.ledger import CreateTransferResult, Ledger, ResultClass, TransferRecord
 from raftpay.ledger.flags import ADJUST, TAKE_REST, VOID
 from raftpay.ledger.system_rows import hold_id
@@ -75,8 +77,9 @@ class ClientHistory:
         if len(transfers) > 1:
             self._lists[transfers[0].id] = [transfer.id for transfer in transfers]
         for transfer, outcome in zip(transfers, outcomes, strict=True):
-            self._note(transfer, outcome.is_ok, outcome.result.name)
-            if outcome.is_ok:
+            is_made = outcome.is_ok or isinstance(outcome, EndedHold)
+            self._note(transfer, is_made, outcome.result.name)
+            if is_made:
                 self.latest_made.append(transfer.id)
             elif len(transfers) == 1 and outcome.result.result_class is ResultClass.STATE and outcome.result != _SPENT:
                 self.last_refused = transfer, outcome.result
@@ -85,6 +88,9 @@ class ClientHistory:
 
     def by_outcome(self, transaction: Transaction, outcome: TransactionOutcome) -> None:
         """Record a transaction's result, and check that it matches any earlier answer to the same transaction."""
+        if isinstance(outcome, EndedHolds):
+            # The ledger's own answer was `exists`.
+            outcome = TransactionOutcome(CreateTransferResult.EXISTS, *astuple(outcome)[1:])
         for leg in legs_of(transaction):
             self._note(leg, outcome.is_ok, outcome.result.name)
         retry_answer = replace(outcome, result=CreateTransferResult.EXISTS)

@@ -59,7 +59,7 @@ async def test_access_is_given_used_revoked_and_on_record(in_process_nodes, tmp_
         assert "'a' has no overdraft limit" in free.stderr
         assert "name_taken" in again.stderr
         assert again.stdout == empty.stdout == taken.stdout == ""
-        assert empty.exit_code == kept.exit_code == ExitCode.USAGE
+        assert (empty.exit_code, kept.exit_code) == (ExitCode.REFUSED, ExitCode.USAGE)
         assert (tls / "shop.token").read_text() == added.stdout
         assert not (tls / "new.token").exists()
         assert "nothing known was revoked" in unknown.stderr
