@@ -25,6 +25,7 @@ FROM_CONDA_FORGE = [
     "xorg-libx11",
     "nodejs >=26",
     "docker-compose",
+    "postgresql 18.*",
 ]
 FROM_DEBIAN = ["prometheus", "promtool", "nats-server", "nginx", "haproxy", "spin"]
 # The libraries of Debian's HAProxy that a usual system lacks.

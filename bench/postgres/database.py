@@ -22,9 +22,11 @@ from raftpay.local.ports import LOOPBACK, free_ports
 _READY_S_MAX: Final = 60
 # No file of PostgreSQL's own catalog is larger.
 _CATALOG_BYTES: Final = 1 << 20
-_SETTINGS: Final = f"""
+_LISTENING: Final = f"""
 listen_addresses = '{LOOPBACK}'
 unix_socket_directories = ''
+"""
+_TUNING: Final = """
 shared_buffers = 1GB
 max_wal_size = 4GB
 checkpoint_timeout = 30min
@@ -58,7 +60,7 @@ class Database:
         # `nobody` cannot run programs in a place that only root may enter, such as its home.
         own = Path(sys.prefix, "bin")
         is_hidden = os.geteuid() == 0 and not all(path.stat().st_mode & 0o001 for path in own.parents)
-        self._programs = find_program("initdb", "postgresql", folder if is_hidden else None).parent
+        self._programs = find_program("initdb", "postgresql 18.*", folder if is_hidden else None).parent
 
     def _give_to_nobody(self) -> None:
         """Run the servers as the user `nobody`, because PostgreSQL refuses to run as root."""
@@ -82,11 +84,26 @@ class Database:
         given = [f"--set={name}={value}" for name, value in {"ON_ERROR_STOP": 1, **variables}.items()]
         return self.run("psql", "--no-psqlrc", "--quiet", "--tuples-only", "--no-align", *given, given=text)
 
-    def start(self, *, accounts: int, transfers: int) -> None:
-        self.run("initdb", "--no-sync", "--locale=C", "--username=bench", "--auth=password", "--pwfile=password", "0")
+    def url(self, name: str = "postgres") -> str:
+        """Return the address of one of the primary's databases, as SQLAlchemy takes it."""
+        return f"postgresql+psycopg://bench:{self.environment['PGPASSWORD']}@{LOOPBACK}:{self._ports[0]}/{name}"
+
+    def start_primary(self, settings: str) -> None:
+        login = ["--username=bench", "--auth=password", "--pwfile=password"]
+        self.run("initdb", "--no-sync", "--locale=C", "--encoding=UTF8", *login, "0")
         with (self.folder / "0/postgresql.conf").open("a") as file:
-            file.write(_SETTINGS)
-        self._start_server(0)
+            file.write(_LISTENING + settings)
+        self._primary = self._start_server(0)
+
+    def crash_primary(self) -> None:
+        """End the primary without a checkpoint, and start it again, so that it has to recover."""
+        self._primary.send_signal(signal.SIGQUIT)
+        self._primary.wait()
+        self.pids.remove(self._primary.pid)
+        self._primary = self._start_server(0)
+
+    def start(self, *, accounts: int, transfers: int) -> None:
+        self.start_primary(_TUNING)
         self.sql(Path(__file__).with_name("schema.sql").read_text(), accounts=accounts, transfers=transfers)
         for number in (1, 2):
             self.run("pg_basebackup", "--checkpoint=fast", "--write-recovery-conf", f"--pgdata={number}")
@@ -104,7 +121,7 @@ class Database:
         self._start_server(3, f"--shared_buffers={CACHE_BYTES}B", "--synchronous_standby_names=")
         return self._ports[3], [path for path in self.folder.glob("3/base/*/*") if path.stat().st_size > _CATALOG_BYTES]
 
-    def _start_server(self, number: int, *settings: str) -> None:
+    def _start_server(self, number: int, *settings: str) -> subprocess.Popen[str]:
         log, port = self.folder / f"{number}.log", self._ports[number]
         with log.open("w") as file:
             # SIGQUIT makes the server end its own children, and stop without a checkpoint.
@@ -116,6 +133,7 @@ class Database:
             if server.poll() is not None or time.monotonic() > ends_s:
                 sys.exit(f"PostgreSQL has not started:\n{log.read_text()}")
             time.sleep(0.05)
+        return server
 
 
 @contextlib.contextmanager

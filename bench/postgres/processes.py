@@ -18,14 +18,16 @@ _SCHEDULED_TIME: Final = 2
 
 
 def find_program(name: str, package: str, folder: Path | None = None) -> Path:
-    """Return the path of a program of this system.
+    """Return the path of a program, and install it from conda-forge's `package` if it is missing.
 
-    If there is none, `package` is installed from conda-forge, into `folder` or else into the virtual environment.
+    It goes into `folder`, or else into the virtual environment. If `package` names a version, as "postgresql 18.*"
+    does, a program on the PATH does not count.
     """
-    own = Path(folder or sys.prefix, f"programs-{package}")
-    # Debian keeps each version of PostgreSQL's server in a folder that is not on the PATH.
-    debian = sorted(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: float(path.parent.name), reverse=True)
-    if found := shutil.which(name, path=os.pathsep.join(map(str, [own / "bin", *debian, *os.get_exec_path()]))):
+    package_name, _, version = package.partition(" ")
+    own = Path(folder or sys.prefix, f"programs-{package_name}")
+    of_tests = [] if folder else [Path(sys.prefix, "programs/bin")]
+    places = [own / "bin", *of_tests, *([] if version else os.get_exec_path())]
+    if found := shutil.which(name, path=os.pathsep.join(map(str, places))):
         return Path(found).resolve()
     print(f"Installing {package} from conda-forge into {own}.", file=sys.stderr)
     subprocess.run([sys.executable, "-m", "tests.programs", own, package], cwd=SOURCE, check=True)
