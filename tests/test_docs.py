@@ -112,7 +112,10 @@ def test_the_reference_names_every_variable_that_a_command_reads() -> None:
     read = {name for path in SOURCES for name in re.findall(r'"(RAFTPAY_[A-Z_]+)"', path.read_text())}
 
     # The drill of faults sets this one for its own nodes.
-    assert read - {"RAFTPAY_DRILL_CLOCKS"} == {name for name in ENVIRONMENT if name.startswith("RAFTPAY_")}
+    # RAFTPAY_OUTBOX is a setting of Django.
+    assert read - {"RAFTPAY_DRILL_CLOCKS", "RAFTPAY_OUTBOX"} == {
+        name for name in ENVIRONMENT if name.startswith("RAFTPAY_")
+    }
 
 
 @each_page

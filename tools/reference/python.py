@@ -11,12 +11,14 @@ from enum import Enum
 from typing import Any
 
 import raftpay
-from raftpay import config, pytest_plugin, testing, webhooks
+from raftpay import config, outbox, pytest_plugin, testing, webhooks
 from raftpay.client.methods.admin import AdminMethods
 from raftpay.ledger import TIME_MAX
 from raftpay.ledger.results import Result
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.timeline import ClusterEvent
+from raftpay.outbox.django import Outbox as DjangoOutbox
+from raftpay.outbox.sqlalchemy import AsyncOutbox, Outbox, add_tables
 from tools.reference.markdown import members, names, one_line, prose, table
 
 # The members of `LocalCluster` with which a test injects faults and watches their effect.
@@ -55,6 +57,7 @@ def blocks() -> Iterator[str]:
         yield f"## {title}"
         for kind in classes:
             yield from _class(kind)
+    yield from _outbox()
     yield "## raftpay.webhooks"
     yield from _function(webhooks.verify, "verify")
     yield from (*_class(webhooks.WebhookEvent), *_class(webhooks.WebhookError))
@@ -72,6 +75,17 @@ def blocks() -> Iterator[str]:
     yield "### LocalCluster"
     yield f"The cluster fixtures give this class, from `raftpay.local.cluster`. A test may use {names(FOR_TESTS)}."
     yield from _class(ClusterEvent)
+
+
+def _outbox() -> Iterator[str]:
+    yield from ("## raftpay.outbox.sqlalchemy", "[The guide](../develop/outbox.md) shows how to use an outbox.")
+    yield from (*_function(add_tables, "add_tables"), *_class(AsyncOutbox), *_class(Outbox, frozenset(dir(Outbox))))
+    yield "It has the methods of `AsyncOutbox`, without `await`. A `threading.Event` can stop its `run`."
+    yield from ("## raftpay.outbox.django", *_class(DjangoOutbox, frozenset(dir(Outbox))))
+    yield "It has the same methods. `add` takes the alias of the database in place of a session, and handlers get it."
+    yield "## raftpay.outbox"
+    for kind in (outbox.OutboxOptions, outbox.OutboxEntry, outbox.Freeze, outbox.Health, outbox.OutboxError):
+        yield from _class(kind)
 
 
 def _function(function: Any, name: str) -> Iterator[str]:

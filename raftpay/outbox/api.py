@@ -1,0 +1,261 @@
+"""The outbox's public methods, for asyncio and for blocking programs. The adapters only add a constructor."""
+
+import threading
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from datetime import timedelta
+from functools import wraps
+from inspect import iscoroutinefunction
+from typing import Any, ClassVar, Concatenate, Final, TypedDict
+
+from msgspec.structs import replace
+
+from raftpay import AsyncClient, Change, Client
+from raftpay.outbox import statements
+from raftpay.outbox.binding import AnyClient, LedgerBinding
+from raftpay.outbox.entries import EntryKind, Freeze, Health, OutboxEntry, OutboxError, Request, check_key, encode
+from raftpay.outbox.events import EventCopier, EventHandlers, EventsFrom, subject_of
+from raftpay.outbox.recording import BatchReport, EntryAnswer, Recorder
+from raftpay.outbox.recovery import LossRecovery
+from raftpay.outbox.sending import Sender
+from raftpay.outbox.store import OutboxStore, SqlAdapter, json_text, log, result_of
+from raftpay.outbox.waiting import AsyncSignal, SharedWaits, WakeSignal
+from raftpay.outbox.worker import OutboxWorker, RoundProgress
+
+_KEEP: Final = timedelta(days=35)
+_IDLE_S: Final = 0.2
+_FAILURE_PAUSE_S: Final = 1.0
+# A running worker leaves a new entry alone for this long, because its caller may be sending it.
+_CALLERS_TURN_S: Final = 0.1
+
+
+class OutboxOptions(TypedDict, total=False):
+    """The options of every outbox.
+
+    events_from: where the first handler of events begins: at the ledger's "start", which is the default, or its "end".
+    keep: how long answered entries are kept, by default 35 days. It must cover the ledger's oldest restore point.
+    """
+
+    events_from: EventsFrom
+    keep: timedelta
+
+
+class _Base[Tx, Returned, ClientKind: AnyClient]:
+    """What is the same in both kinds of outbox. `Returned` is what a handler returns."""
+
+    _IS_ASYNC: ClassVar[bool]
+
+    def __init__(
+        self, adapter: SqlAdapter[Tx], client: ClientKind | None, controller: ClientKind | None, options: OutboxOptions
+    ) -> None:
+        if unknown := options.keys() - OutboxOptions.__optional_keys__:
+            raise TypeError(f"an outbox has no option {', '.join(sorted(unknown))}")
+        self._new_signal: Callable[[], WakeSignal] = AsyncSignal if self._IS_ASYNC else threading.Event
+        self._store = store = OutboxStore(adapter)
+        self._event_handlers = handlers = EventHandlers(options.get("events_from", "start"))
+        self._binding = binding = LedgerBinding(store, AsyncClient if self._IS_ASYNC else Client, handlers.begin_at_end)
+        self._recorder = Recorder(store)
+        self._recovery = LossRecovery(store, binding)
+        sender = Sender(store, binding, self._recorder)
+        self._waits = SharedWaits(store, binding, sender, self._new_signal)
+        events = EventCopier(store, binding, handlers)
+        keep_s = options.get("keep", _KEEP).total_seconds()
+        self._worker = OutboxWorker(store, binding, sender, events=events, recovery=self._recovery, keep_s=keep_s)
+        binding.use(client, controller)
+
+    def use(self, client: ClientKind | None, *, controller: ClientKind | None = None) -> None:
+        """Replace the clients, for example by an InMemoryClient in a test. None stands for `from_env()`."""
+        self._binding.use(client, controller)
+
+    def handler(self, function: Callable[[Tx, OutboxEntry], Returned]) -> Callable[[Tx, OutboxEntry], Returned]:
+        """Register a function for `add(then=…)`. Entries store its name, so keep that until none of them waits.
+
+        It runs in the transaction that records the outcome, so its work in the database is committed exactly once. It
+        runs again if that transaction fails, so it must do nothing outside the database.
+        """
+        self._recorder.register(function.__name__, self._checked(function))
+        return function
+
+    def on_event(
+        self, *kinds: str, undo: Callable[[Tx, Change], Returned], key: Callable[[Change], str] = subject_of
+    ) -> Callable[[Callable[[Tx, Change], Returned]], Callable[[Tx, Change], Returned]]:
+        """Register a handler for the ledger's events of these kinds. Its work is committed exactly once for each.
+
+        undo: takes back the handler's work, if a recovery of the ledger has lost an event that was handled.
+        key: returns an event's key. The default is the id of its hold, transfer, transaction or account.
+        """
+
+        def register(function: Callable[[Tx, Change], Returned]) -> Callable[[Tx, Change], Returned]:
+            self._recorder.register(function.__name__, self._checked(function))
+            self._recorder.register(function.__name__, self._checked(undo), is_undo=True)
+            self._event_handlers.subscribe(kinds, function.__name__, key)
+            return function
+
+        return register
+
+    def on_lost(self, function: Callable[[Tx, OutboxEntry], Returned]) -> Callable[[Tx, OutboxEntry], Returned]:
+        """Register the function that corrects your data when `resolve_loss` gives up a request that was done."""
+        if self._recovery.on_lost not in (None, function):
+            raise OutboxError("this outbox already has a function for on_lost. Let one function deal with all entries")
+        self._recovery.on_lost = self._checked(function)
+        return function
+
+    def _checked[Handler: Callable[..., object]](self, function: Handler) -> Handler:
+        """A plain function could not await its statements, so its entry would be recorded without its work."""
+        if iscoroutinefunction(function) != self._IS_ASYNC:
+            expected = "an `async def` function" if self._IS_ASYNC else "a function that is not `async`"
+            raise OutboxError(f"found the handler {function!r}, expected {expected} for this kind of outbox")
+        return function
+
+    async def _run(self, stop: WakeSignal) -> None:
+        pause_s = 0.0
+        while not await result_of(stop.wait(pause_s)):
+            try:
+                pause_s = 0.0 if await self._worker.work(_CALLERS_TURN_S) is RoundProgress.MORE else _IDLE_S
+            except OutboxError as error:
+                log.critical("the worker stops: %s", error)
+                raise
+            except Exception:  # noqa: BLE001 - the database may be restarting, and each driver has its own errors
+                log.exception("the worker has failed, and tries again")
+                pause_s = _FAILURE_PAUSE_S
+
+
+class AsyncOutboxBase[Tx](_Base[Tx, Awaitable[None], AsyncClient]):
+    _IS_ASYNC = True
+
+    async def add(
+        self,
+        tx: Tx,
+        request: Request,
+        *,
+        then: Callable[[Tx, OutboxEntry], object] | None = None,
+        data: object = None,
+        key: str | None = None,
+        needs: OutboxEntry | None = None,
+    ) -> OutboxEntry:
+        """Add a request in your own transaction. It is sent if and only if you commit.
+
+        then: the handler for its outcome, which finds any JSON value that you give as `data` in `entry.data`.
+        key: entries with one key are sent and handled one after another. The default is the request's id.
+        needs: an earlier entry, whose key this one gets. Unless that is done, this one is cancelled and never sent.
+        """
+        if then is not None and not self._recorder.is_registered(then):
+            raise OutboxError(f"then: {then!r} is no handler of this outbox. Decorate it with @outbox.handler")
+        if needs is not None and key not in (None, needs.key):
+            raise OutboxError(f"key: found {key!r}, expected that of the entry that it needs, {needs.key!r}")
+        kind: EntryKind = "request"
+        if isinstance(request, Freeze):
+            self._binding.require_controller()
+            kind = "freeze"
+        body = encode(request)
+        if key is None:
+            key = needs.key if needs else request.id
+        handler = then.__name__ if then else ""
+        entry = OutboxEntry(0, check_key(key), kind, request.id, body, handler, json_text(data), time.time_ns())
+        values = {name: getattr(entry, name) for name in ("key", "kind", "request_id", "body", "handler")}
+        ((number,),) = await self._store.execute(
+            tx, statements.ADD, **values, data=entry.data_json, needs=needs and needs.number, now=entry.added_at
+        )
+        return replace(entry, number=number)
+
+    async def wait(self, entry: OutboxEntry, timeout_s: float = 5.0) -> OutboxEntry:
+        """After your commit, send the entry from this process, run its handler, and return it with its new `state`.
+
+        If it is still "waiting", because the time ran out or something failed, a worker goes on with it.
+        """
+        return await self._waits.wait(entry.key, entry, timeout_s) or entry
+
+    async def flush(self, key: str, timeout_s: float = 5.0) -> None:
+        """Send everything that waits under a key, as `wait` does."""
+        await self._waits.wait(check_key(key), None, timeout_s)
+
+    async def work(self) -> bool:
+        """Do one round of a worker's job, and return whether it got anything done. Call it in a loop in a test."""
+        return await self._worker.work(0.0) is not RoundProgress.NONE
+
+    async def run(self) -> None:
+        """Be a worker until cancelled. Run at least one, and as many as you like.
+
+        It outlasts outages of the ledger and the database. It raises OutboxError if it has reached another ledger.
+        """
+        await self._run(AsyncSignal())
+
+    async def health(self) -> Health:
+        """Return what to alert on. This reads only your database."""
+        state = await self._store.try_state()
+        async with self._store.transaction() as tx:
+            ((count, oldest),) = await self._store.execute(tx, statements.BACKLOG)
+            failing = [OutboxEntry(*row) for row in await self._store.execute(tx, statements.FAILING)]
+        return Health(state.pause if state else "", count, (time.time_ns() - oldest) / 1e9 if count else 0.0, failing)
+
+    async def set_aside(self, number: int) -> OutboxEntry:
+        """Move a waiting entry to "review" without running its handler, so that the later entries of its key go on.
+
+        Its request may have been paid all the same, so look it up in the ledger before you pay in another way.
+        """
+        entry = await self._store.entry(number)
+        state = await self._store.try_state()
+        answer = EntryAnswer(replace(entry, state="review", result="set_aside"))
+        async with self._store.transaction() as tx:
+            lineage = state.compared_lineage if state else ""
+            await self._recorder.answer(tx, [answer], lineage, BatchReport(), runs_handlers=False)
+        return await self._store.entry(number)
+
+    async def missing(self) -> list[OutboxEntry]:
+        """While the outbox is paused after a loss, return the entries that were carried out and are now missing."""
+        return await self._recovery.missing()
+
+    async def resolve_loss(self, *, give_up: Sequence[str]) -> str:
+        """Repeat what is missing, except for `give_up`, and go on. Return why the outbox is still paused, or "".
+
+        give_up: the mistakes and whatever else must stay out, as ids of requests or accounts. A final * matches many.
+            What `raftpay reconcile` was given as `--mistake` or has remembered as skipped stays out too.
+        """
+        if isinstance(give_up, str):
+            raise OutboxError(f"give_up: found the string {give_up!r}, expected a list of names")
+        return await self._recovery.check(give_up)
+
+    async def close(self) -> None:
+        """Close the outbox's own connections to the ledger. The clients that you gave it stay open."""
+        await self._binding.close()
+
+
+def run_blocking[T](coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine whose database, clients and handlers all block, so that it ends without suspending."""
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        return end.value  # type: ignore[no-any-return]
+    coroutine.close()
+    raise OutboxError("a handler of a blocking outbox has returned something that must be awaited")
+
+
+def _blocking[Tx, **P, T](
+    method: Callable[Concatenate[AsyncOutboxBase[Tx], P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[OutboxBase[Tx], P], T]:
+    @wraps(method)
+    def call(outbox: Any, /, *args: P.args, **options: P.kwargs) -> T:
+        return run_blocking(method(outbox, *args, **options))
+
+    return call
+
+
+class OutboxBase[Tx](_Base[Tx, None, Client]):
+    _IS_ASYNC = False
+
+    add = _blocking(AsyncOutboxBase[Tx].add)
+    wait = _blocking(AsyncOutboxBase[Tx].wait)
+    flush = _blocking(AsyncOutboxBase[Tx].flush)
+    work = _blocking(AsyncOutboxBase[Tx].work)
+    health = _blocking(AsyncOutboxBase[Tx].health)
+    set_aside = _blocking(AsyncOutboxBase[Tx].set_aside)
+    missing = _blocking(AsyncOutboxBase[Tx].missing)
+    resolve_loss = _blocking(AsyncOutboxBase[Tx].resolve_loss)
+    close = _blocking(AsyncOutboxBase[Tx].close)
+
+    def run(self, stop: threading.Event | None = None) -> None:
+        """Be a worker until `stop` is set. Run at least one, and as many as you like.
+
+        It outlasts outages of the ledger and the database. It raises OutboxError if it has reached another ledger.
+        """
+        run_blocking(self._run(stop or threading.Event()))

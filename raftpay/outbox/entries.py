@@ -1,0 +1,113 @@
+"""What an application gives to the outbox and gets back, and how a request is stored as text."""
+
+from typing import Any, Final, Literal
+
+import msgspec
+from msgspec import Struct
+
+from raftpay import Account, AccountFlag, Outcome, RaftpayError, Transaction, Transfer, TransferFlag, from_json, to_json
+
+# An index of PostgreSQL takes about 2,700 bytes, and a character has up to four.
+KEY_LENGTH_MAX: Final = 255
+
+
+class OutboxError(RaftpayError):
+    """The outbox is used or set up wrongly. The message says what to correct."""
+
+
+class Freeze(Struct, frozen=True, omit_defaults=True):
+    """A request to freeze the account `id`, or with `frozen=False` to unfreeze it. It needs the outbox's controller."""
+
+    id: str
+    frozen: bool = True
+
+
+type Request = Account | Transfer | Transaction | Freeze
+type State = Literal["waiting", "done", "declined", "cancelled", "review", "lost"]
+type EntryKind = Literal["request", "freeze", "event", "undo"]
+
+
+class OutboxEntry(Struct, frozen=True):
+    """One row of the outbox, as it was when it was read.
+
+    number: the row's primary key. key: entries with the same key are sent and handled in the order of their numbers.
+    kind: "request" or "freeze" for what `add` has stored, and "event" or "undo" for the work of an event's handler.
+    request_id: the id of the request, or the cursor of the event.
+    state: "waiting" until the outcome is committed together with the handler's work, and then one of these.
+        "done": the request is in effect.
+        "declined": the ledger has refused it for good, so it is safe to pay in another way.
+        "cancelled": it was never carried out, because the entry that it needs is not done, or it was given up.
+        "review": a person must look at it, because the request is wrong or its id belongs to another payment.
+        "lost": it was done, but a recovery of the ledger has lost it, and a person has given it up.
+    result: the name of the ledger's result, such as "exceeds_credits".
+    error, attempts: why a waiting entry has failed last, and how often it has failed.
+    added_at, ledger_time: when it was added, and when the ledger carried it out or 0. Both are nanoseconds since 1970.
+    outcome: the ledger's whole answer. It is not stored, so only the entry that a handler gets is sure to have it.
+    """
+
+    number: int
+    key: str
+    kind: EntryKind
+    request_id: str
+    body: str
+    handler: str
+    data_json: str
+    added_at: int
+    state: State = "waiting"
+    result: str = ""
+    error: str = ""
+    attempts: int = 0
+    ledger_time: int = 0
+    outcome: Outcome[Any] | None = None
+
+    @property
+    def request(self) -> Request:
+        """The request that was given to `add`."""
+        return msgspec.json.decode(self.body, type=Freeze) if self.kind == "freeze" else from_json(self.body)
+
+    @property
+    def data(self) -> Any:
+        """The JSON value that was given to `add`, or None."""
+        return msgspec.json.decode(self.data_json)
+
+
+class Health(Struct, frozen=True):
+    """What to alert on.
+
+    pause: why the outbox sends nothing after a loss, or "".
+    waiting, oldest_s: how many entries wait, and for how long the oldest has waited.
+    failing: the first 100 waiting entries whose last attempt has failed, each with its `error`.
+    """
+
+    pause: str
+    waiting: int
+    oldest_s: float
+    failing: list[OutboxEntry]
+
+
+def encode(request: Request) -> str:
+    """Return the request as text. Raises for one that cannot be sent, while its transaction can still roll back."""
+    if isinstance(request, Freeze):
+        if type(request.id) is not str or type(request.frozen) is not bool:
+            raise OutboxError(f"found {request!r}, expected the id of an account and True or False")
+        return msgspec.json.encode(request).decode()
+    text = to_json(request)
+    flags = AccountFlag if isinstance(request, Account) else TransferFlag
+    # Entries share requests to the ledger, so a linked one would be chained to a stranger's.
+    if not isinstance(request, Transaction) and request.flags & flags.LINKED:
+        raise OutboxError(f"{request.id}: the outbox takes no LINKED request. Add a Transaction instead")
+    if not isinstance(request, Transaction) and request.flags & flags.IMPORTED:
+        raise OutboxError(f"{request.id}: the outbox takes no IMPORTED request. Send it with the client instead")
+    return text
+
+
+def check_key(key: str) -> str:
+    if not (isinstance(key, str) and key.isprintable() and 0 < len(key) <= KEY_LENGTH_MAX):
+        raise OutboxError(f"key: found {key!r:.80}, expected printable text of 1 to {KEY_LENGTH_MAX} characters")
+    return key
+
+
+def transfers_in(request: Request) -> list[Transfer]:
+    if isinstance(request, Transaction):
+        return request.legs
+    return [request] if isinstance(request, Transfer) else []

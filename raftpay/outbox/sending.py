@@ -1,0 +1,216 @@
+"""Sends a batch of entries to the ledger, each of which is the first that waits under its key.
+
+A sender holds no lock and no database connection while it waits for the ledger, except for a freeze. Two senders may
+send the same entry, because the ledger carries out each id once.
+"""
+
+import time
+from collections.abc import Sequence
+from typing import Any, Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from raftpay import (
+    Account,
+    BooksRestored,
+    ClientError,
+    OperatorAction,
+    Outcome,
+    OutcomeUnknown,
+    Rejected,
+    Transaction,
+    TransactionOutcome,
+    Transfer,
+    TransferFlag,
+    to_json,
+)
+from raftpay.outbox import statements
+from raftpay.outbox.binding import AnyClient, LedgerBinding
+from raftpay.outbox.entries import Freeze, OutboxEntry, OutboxError, Request, State, transfers_in
+from raftpay.outbox.recording import BatchReport, EntryAnswer, Recorder
+from raftpay.outbox.store import OutboxStore, result_of
+
+# The most entries that share a request to the ledger and a transaction.
+BATCH: Final = 200
+RECOVERED: Final = "The ledger was recovered, and may have lost payments. A worker has yet to compare the two."
+_DEADLINE_S_MIN: Final = 0.05
+# The client's method for each kind of request, in the order in which a batch is sent.
+_METHODS: Final[dict[type, str]] = {
+    Account: "create_accounts",
+    Transfer: "create_transfers",
+    Transaction: "create_transactions",
+}
+_STATE_BY_ADVICE: Final[dict[str | None, State]] = {None: "done", "new_id": "declined"}
+_FROM_A_BALANCE: Final = int(TransferFlag.BALANCING_DEBIT | TransferFlag.BALANCING_CREDIT | TransferFlag.TAKE_REST)
+
+
+class ReadRows(Struct, frozen=True):
+    """The result of `Sender.read`.
+
+    entries: each row that was asked for, by its number. heads: the first waiting entry of each key, by that key.
+    needed: the state of the entry that each row needs, by the row's number. It is None if that entry is gone.
+    ledger_id, lineage: where to send them. Both are None if the outbox is paused, or has never reached a ledger.
+    """
+
+    entries: dict[int, OutboxEntry]
+    heads: dict[str, OutboxEntry]
+    needed: dict[int, State | None]
+    ledger_id: str | None
+    lineage: str | None
+
+
+class _Round(Struct, frozen=True):
+    """What all steps of sending one batch share. `ends_s` is the monotonic time at which to give up on the ledger."""
+
+    ledger_id: str
+    lineage: str
+    ends_s: float
+    report: BatchReport
+
+    @property
+    def deadline_s(self) -> float:
+        return max(_DEADLINE_S_MIN, self.ends_s - time.monotonic())
+
+
+async def create_all(client: AnyClient, requests: Sequence[Request], deadline_s: float) -> Sequence[Outcome[Any]]:
+    """Send requests of one kind. Several freezes are not sent together, so pass those one at a time."""
+    if isinstance(first := requests[0], Freeze):
+        action = OperatorAction.FREEZE if first.frozen else OperatorAction.UNFREEZE
+        return [await result_of(client.operate(action, first.id, deadline_s=deadline_s))]
+    create = getattr(client, _METHODS[type(first)])
+    return list(await result_of(create(list(requests), deadline_s=deadline_s, sent_before=True)))
+
+
+def cause_of(error: Exception) -> Exception:
+    """Return the rejection inside an OutcomeUnknown, or else the error itself."""
+    return error.rejection or error if isinstance(error, OutcomeUnknown) else error
+
+
+class Sender[Tx]:
+    def __init__(self, store: OutboxStore[Tx], binding: LedgerBinding[Tx], recorder: Recorder[Tx]) -> None:
+        self._store = store
+        self._binding = binding
+        self._recorder = recorder
+
+    async def read(self, tx: Tx, wanted: Sequence[tuple[int, str]]) -> ReadRows:
+        """Read the rows with these numbers, and the first waiting row of each of these keys."""
+        rows = await self._store.execute(tx, statements.READ, rows=wanted)
+        entries = {row[0]: OutboxEntry(*row[:-3]) for row in rows}
+        heads: dict[str, OutboxEntry] = {}
+        for entry in entries.values():
+            if entry.state == "waiting":
+                heads.setdefault(entry.key, entry)
+        ledger_id, lineage = rows[0][-2:] if rows else (None, None)
+        return ReadRows(entries, heads, {row[0]: row[-3] for row in rows}, ledger_id, lineage)
+
+    async def process(self, entries: Sequence[OutboxEntry], read: ReadRows, ends_s: float) -> BatchReport:
+        """Send these heads of their keys, and record what becomes of them."""
+        assert read.ledger_id is not None
+        assert read.lineage is not None
+        round_ = _Round(read.ledger_id, read.lineage, ends_s, BatchReport())
+        answers: list[EntryAnswer] = []
+        batches: dict[type, list[tuple[OutboxEntry, Request]]] = {kind: [] for kind in (*_METHODS, Freeze)}
+        for entry in entries:
+            try:
+                self._recorder.check_has_handler(entry)
+                if answered := _try_answer_unsent(entry, read.needed[entry.number]):
+                    answers.append(EntryAnswer(answered))
+                else:
+                    batches[type(request := entry.request)].append((entry, request))
+            except Exception as error:  # noqa: BLE001 - one bad row must not stop the others
+                await self._fail([entry], error, round_)
+        for kind in _METHODS:
+            if batches[kind]:
+                answers += await self._send(batches[kind], round_)
+        # Every process locks rows in the same order, so that two batches do not deadlock.
+        answers.sort(key=lambda answer: answer.entry.number)
+        await self._recorder.record(answers, round_.lineage, round_.report)
+        for entry, freeze in batches[Freeze]:
+            await self._freeze(entry, freeze, round_)
+        return round_.report
+
+    async def _writer(self, client: AnyClient, round_: _Round) -> AnyClient:
+        return await self._binding.writer(client, round_.ledger_id, round_.lineage, deadline_s=round_.deadline_s)
+
+    async def _send(self, batch: Sequence[tuple[OutboxEntry, Request]], round_: _Round) -> list[EntryAnswer]:
+        entries, requests = zip(*batch, strict=True)
+        client = None
+        try:
+            client = await self._writer(self._binding.client, round_)
+            outcomes = await create_all(client, requests, round_.deadline_s)
+            return [
+                EntryAnswer(_with_outcome(entry, outcome), await _as_paid(client, request, outcome, round_.deadline_s))
+                for entry, request, outcome in zip(entries, requests, outcomes, strict=True)
+            ]
+        except (ClientError, OutboxError) as error:
+            cause = cause_of(error)
+            concerns_all = not isinstance(cause, Rejected) or cause.code in ("token", "restored", "usage")
+            if client is None or concerns_all or len(batch) == 1:
+                await self._fail(entries, cause, round_)
+                return []
+        # One request can get the whole batch rejected, so find it by halving.
+        middle = len(batch) // 2
+        return await self._send(batch[:middle], round_) + await self._send(batch[middle:], round_)
+
+    async def _freeze(self, entry: OutboxEntry, freeze: Request, round_: _Round) -> None:
+        """A freeze has no id, so a second sender's copy could undo a later unfreeze. The row's lock prevents that."""
+        answered: list[OutboxEntry] = []
+        try:
+            controller = await self._writer(self._binding.require_controller(), round_)
+            async with self._store.transaction() as tx:
+                row = {"number": entry.number, "added_at": entry.added_at}
+                if await self._store.execute(tx, statements.LOCK, **row, lineage=round_.lineage):
+                    (outcome,) = await create_all(controller, [freeze], round_.deadline_s)
+                    entry = _with_outcome(entry, outcome)
+                    answered = await self._recorder.answer(tx, [EntryAnswer(entry)], round_.lineage, round_.report)
+        except Exception as error:  # noqa: BLE001 - a handler may raise anything
+            await self._fail([entry], cause_of(error), round_)
+        else:
+            round_.report.answered += answered
+
+    async def _fail(self, entries: Sequence[OutboxEntry], error: Exception, round_: _Round) -> None:
+        if isinstance(error, BooksRestored):
+            await self._store.run(statements.BEGIN_PAUSE, pause=RECOVERED, known=round_.lineage)
+        await self._recorder.fail([EntryAnswer(entry) for entry in entries], error, round_.lineage, round_.report)
+
+
+def _try_answer_unsent(entry: OutboxEntry, needed: State | None) -> OutboxEntry | None:
+    """Return the answered entry if the ledger need not be asked, or else None."""
+    if entry.kind in ("event", "undo"):
+        return replace(entry, state="done")
+    if entry.result == "given_up":
+        return replace(entry, state="cancelled")
+    if needed == "done":
+        return None
+    # If the needed entry may once have been done, this one may have been sent already.
+    state: State = "review" if needed in ("lost", None) else "cancelled"
+    return replace(entry, state=state, result=f"needs_{needed or 'unknown'}")
+
+
+def _with_outcome(entry: OutboxEntry, outcome: Outcome[Any]) -> OutboxEntry:
+    result = outcome.result if outcome.reason is None else outcome.reason
+    state = _STATE_BY_ADVICE.get(outcome.retry, "review")
+    ledger_time = outcome.timestamp if outcome else 0
+    return replace(entry, state=state, result=result.wire_name, ledger_time=ledger_time, outcome=outcome)
+
+
+async def _as_paid(client: AnyClient, request: Request, outcome: Outcome[Any], deadline_s: float) -> str | None:
+    """Return the request with the amounts that it moved, if they came from a balance. A repeat must move the same."""
+    if not outcome or not any(int(transfer.flags) & _FROM_A_BALANCE for transfer in transfers_in(request)):
+        return None
+    if isinstance(request, Transaction):
+        assert isinstance(outcome, TransactionOutcome)
+        legs = [_with_amount(leg, moved.amount) for leg, moved in zip(request.legs, outcome.legs, strict=True)]
+        return to_json(replace(request, legs=legs))
+    assert isinstance(request, Transfer)
+    (record,) = await result_of(client.lookup_transfers([request.id], read="linearizable", deadline_s=deadline_s))
+    if record is None:
+        raise OutcomeUnknown(f"{request.id} was made, but a recovery of the ledger has lost it since")
+    return to_json(_with_amount(request, record.amount))
+
+
+def _with_amount(transfer: Transfer, amount: int) -> Transfer:
+    if not int(transfer.flags) & _FROM_A_BALANCE:
+        return transfer
+    return replace(transfer, amount=amount, flags=int(transfer.flags) & ~_FROM_A_BALANCE)

@@ -1,0 +1,104 @@
+"""Follows docs/develop/outbox.md to the letter, from an empty folder, on real nodes."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftpay.local.ports import free_ports
+from tests.manual import block
+
+pytestmark = pytest.mark.medium
+DJANGO_MODEL = """from django.db import models
+
+
+class Order(models.Model):
+    id = models.TextField(primary_key=True)
+    state = models.TextField()
+"""
+DJANGO_STORY = """
+import json
+from django.db import transaction
+from django.test import RequestFactory
+from raftpay import Account, Transfer
+from shop.models import Order
+from shop.views import outbox, place_order
+
+print(place_order(RequestFactory().post("/"), 1999).content.decode())
+{events}
+db = "default"
+with transaction.atomic():
+{needs}
+    Order.objects.create(id="room", state="reserved")
+    outbox.add(db, Transfer.hold("room", "customers", "sales", 1, timeout_s=1))
+while Order.objects.get(id="room").state != "expired":
+    outbox.work()
+print(json.dumps(outbox.wait(bonus).state))
+"""
+
+
+@pytest.fixture(scope="module")
+def folder(outside_programs, tmp_path_factory):
+    """A folder in which the guide's cluster runs."""
+    path = tmp_path_factory.mktemp("guide")
+    try:
+        shell(block("outbox-cluster"), path)
+        yield path
+    finally:
+        shell("raftpay down", path)
+
+
+def shell(script, folder):
+    """Run a script, and then end what it has left running in its own process group."""
+    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
+    environment = {name: value for name, value in environment.items() if not name.lower().endswith("_proxy")}
+    with (
+        (folder / "printed").open("w+") as printed,
+        subprocess.Popen(
+            ["bash", "-e", "-c", script], cwd=folder, env=environment, stdout=printed, stderr=printed, process_group=0
+        ) as process,
+    ):
+        try:
+            process.wait(200)
+        finally:
+            if "&" in script or process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)
+        printed.seek(0)
+        text = printed.read()
+    assert process.returncode == 0, text
+    return text
+
+
+def test_a_fastapi_project_pays(folder):
+    (folder / "db.py").write_text(block("outbox-fastapi-db"))
+    (folder / "main.py").write_text(block("outbox-fastapi"))
+    (port,) = free_ports(1)
+    start = block("outbox-fastapi-run", ("main:app", f"main:app --port {port}"), ("8000", str(port)))
+
+    printed = shell(start + block("outbox-health"), folder)
+
+    assert '"state":"done"' in printed
+    assert "Waiting entries: 0." in printed
+    assert "Traceback" not in printed
+
+
+def test_a_django_project_pays_and_hears_of_an_expiry(folder):
+    shell("raftpay account create promotions EUR", folder)
+    shell("django-admin startproject project .\npython manage.py startapp shop", folder)
+    with (folder / "project/settings.py").open("a") as settings:
+        settings.write('INSTALLED_APPS += ["shop"]\n' + block("outbox-django-settings"))
+    (folder / "shop/models.py").write_text(DJANGO_MODEL)
+    (folder / "shop/views.py").write_text(block("outbox-django"))
+    needs = "".join(f"    {line}\n" for line in block("outbox-needs").splitlines())
+    (folder / "story.py").write_text(DJANGO_STORY.format(events=block("outbox-events"), needs=needs))
+
+    shell("python manage.py makemigrations\npython manage.py migrate", folder)
+    printed = shell("python manage.py shell --no-imports --command 'import story'", folder)
+
+    order, bonus = map(json.loads, printed.splitlines())
+    assert (order["state"], bonus) == ("done", "done")
+    assert shell("python manage.py raftpay_outbox health", folder) == "Waiting entries: 0.\n"
