@@ -1,5 +1,6 @@
 """Defines a parsed line of a file (a transfer, an account or a rejection), and a batch of such lines."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -43,3 +44,9 @@ class LineBatch:
 
     def __len__(self) -> int:
         return len(self.events) + len(self.rejections)
+
+
+def abridged(items: Sequence[object], shown_max: int = 10) -> str:
+    """Join the first lines or names for a message, and count the rest."""
+    more = f" and {len(items) - shown_max:,} more" if len(items) > shown_max else ""
+    return ", ".join(map(str, items[:shown_max])) + more

@@ -24,7 +24,7 @@ import re
 import unicodedata
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import islice
+from itertools import batched
 from typing import Final
 
 from msgspec.structs import replace
@@ -42,6 +42,7 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.types import METADATA_VALUE_LENGTH_MAX
 from raftpay.payment_files.ids import digest
+from raftpay.shell import shell_quote
 from raftpay.times import utc_text
 
 # Each record is a transfer from the account FILES to the account RUNS.
@@ -89,7 +90,7 @@ def key_record_id(run: str) -> str:
 
 def key_text(key_names: Sequence[str]) -> str:
     """Return a key as its record stores it: a hash, and as much of the options as fits. For no key, return ""."""
-    options = " ".join(f"--key {name}" for name in key_names)
+    options = " ".join("--key " + name for name in key_names)
     return f"{digest(options)[:12]} {options}"[:REFERENCE_LENGTH_MAX] if options else ""
 
 
@@ -164,7 +165,9 @@ class FileRegister:
             return None
         names = record.reference.split(" --key ")[1:]
         if key_text(names) != record.reference:
-            raise ConfigError(f"the key of --run {run} is too long to be remembered: give --key as for its first file")
+            raise ConfigError(
+                f"the key of --run {shell_quote(run)} is too long to be remembered: give --key as for its first file"
+            )
         return names
 
     async def entries(self, prefix: str) -> list[TransferRecord]:
@@ -184,10 +187,9 @@ class FileRegister:
             return [each for each in (await self.client.query_transfers(query)).items if not is_payment(each)]
 
     async def write(self, records: Iterable[Transfer]) -> None:
-        records = iter(records)
         with before_payments():
-            while batch := list(islice(records, ITEMS_PER_REQUEST)):
-                await self.client.create_transfers(batch)
+            for batch in batched(records, ITEMS_PER_REQUEST, strict=False):
+                await self.client.create_transfers(list(batch))
 
     async def write_together(self, records: Sequence[Transfer]) -> None:
         """Write all of the records, or none of them if one of their ids is taken."""

@@ -3,13 +3,10 @@
 Rejections are appended to REPORT.partial as they arrive, so they can be read even if the command is killed. Once the
 whole file is processed, they replace the previous report. The partial file may also have lines of other commands, which
 were interrupted or run at the same time. So each command makes its report from a private copy of its own lines.
-
-The ledger has kept no reason for a line that an early release refused, and answers only `id_already_failed`. The reason
-is then copied from the previous report. Losing a report never affects what is paid.
+Losing a report never affects what is paid.
 """
 
 import contextlib
-import csv
 import os
 import shutil
 import tempfile
@@ -19,18 +16,13 @@ from typing import Final, TextIO
 
 from raftpay.atomic_file import replace_atomically
 from raftpay.errors import ConfigError
-from raftpay.ledger import CreateTransferResult
 from raftpay.paths import exists, is_file
 from raftpay.payment_files import csv_writer
 from raftpay.payment_files.lines import Rejection
 
 COLUMNS: Final = ("line", "id", "result", "iso_reason", "reason")
-# At most this many rejections are loaded from earlier reports.
-EARLIER_MAX: Final = 100_000
 # This many bytes at the end of a report are searched for the last line break. Every line is shorter than this.
 _TAIL_BYTES: Final = 64 * 1024
-
-_FAILED_BEFORE: Final = CreateTransferResult.ID_ALREADY_FAILED.wire_name
 
 
 class RejectionReport:
@@ -39,15 +31,13 @@ class RejectionReport:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.partial_path = path.with_name(path.name + ".partial")
-        # The rejections in earlier reports, by id, except those that say only `id_already_failed`.
-        self._earlier: dict[str, Rejection] = {}
         if not os.access(path.parent, os.W_OK):
             raise ConfigError(f"the report {path} cannot be written in that folder: name another with --report")
         for report_file in (self.path, self.partial_path):
             # The new report will replace this path, which must not happen to a link or to a device like /dev/null.
             if report_file.is_symlink() or (exists(report_file) and not is_file(report_file)):
                 raise ConfigError(f"the report {report_file} is not a regular file: name another with --report")
-            self._read_earlier(report_file)
+            _check_is_report(report_file)
         # The partial file and then the private copy, once there is a rejection.
         self._files: list[TextIO] = []
         # The number of rejections that this command has written.
@@ -55,13 +45,6 @@ class RejectionReport:
         # The error that stopped the report from being written, or "". It is not raised, because a full disk must not
         # stop payments.
         self.trouble = ""
-
-    def explain(self, rejection: Rejection) -> Rejection:
-        """Return the rejection, taking its reason from an earlier report if the ledger only says "refused before"."""
-        if rejection.result != _FAILED_BEFORE:
-            return rejection
-        earlier = self._earlier.get(rejection.id)
-        return rejection if earlier is None else earlier._replace(line=rejection.line)
 
     def add(self, rejections: Iterable[Rejection]) -> None:
         """Append rejections to the partial report, which is created when the first one arrives."""
@@ -121,32 +104,22 @@ class RejectionReport:
             with contextlib.suppress(OSError):
                 self._files.pop().close()
 
-    def _read_earlier(self, path: Path) -> None:
-        """Load the reasons from an earlier report, if there is one. Raises ConfigError if the file is not a report."""
-        try:
-            file = path.open(encoding="utf-8", errors="replace", newline="")
-        except FileNotFoundError:
-            return
-        except OSError as error:
-            raise ConfigError(
-                f"the report {path} cannot be read: {error.strerror}; name another with --report"
-            ) from error
-        with file:
-            rows = csv.reader(file)
-            # An empty file is accepted as a report, because a run may have been killed before it wrote the header.
-            if tuple(next(rows, COLUMNS)) != COLUMNS:
-                message = f"{path} is not a report of rejected lines (its header is not {','.join(COLUMNS)})"
-                advice = "move it to a fresh name, or name another with --report"
-                raise ConfigError(f"{message} and is left as it is: {advice}")
-            # If the old report is damaged, stop reading it. That loses only the reasons for earlier rejections.
-            with contextlib.suppress(csv.Error):
-                for row in rows:
-                    # Rows with missing cells are skipped, since a killed command may have left a truncated line.
-                    if len(row) == len(COLUMNS) and len(self._earlier) < EARLIER_MAX:
-                        _, given_id, result, iso_reason, reason = map(csv_writer.unescape_cell, row)
-                        if result != _FAILED_BEFORE:
-                            # The line number 0 is a placeholder, which `explain` replaces.
-                            self._earlier[given_id] = Rejection(0, given_id, result, iso_reason or None, reason)
+
+def _check_is_report(path: Path) -> None:
+    """Raise ConfigError if there is a file at `path` that is not a report, and so must not be replaced."""
+    try:
+        with path.open(encoding="utf-8", errors="replace") as file:
+            header = file.readline(_TAIL_BYTES)
+    except FileNotFoundError:
+        return
+    except OSError as error:
+        raise ConfigError(f"the report {path} cannot be read: {error.strerror}; name another with --report") from error
+    # An empty file is accepted as a report, because a run may have been killed before it wrote the header.
+    if header and header.rstrip("\n") != ",".join(COLUMNS):
+        raise ConfigError(
+            f"{path} is not a report of rejected lines (its header is not {','.join(COLUMNS)}) and is left as it is: "
+            "move it to a fresh name, or name another with --report"
+        )
 
 
 def _cut_torn_line(path: Path) -> None:

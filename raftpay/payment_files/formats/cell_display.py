@@ -153,12 +153,7 @@ def _section_for(code: str, number: Decimal) -> list[str]:
     sections = _sections(code)
     if not any(condition for condition, _ in sections):
         # The sections are for positive numbers, negative numbers and zero. The first stands in for a missing one.
-        if number > 0:
-            wanted = 0
-        elif number < 0:
-            wanted = 1
-        else:
-            wanted = 2
+        wanted = [number > 0, number < 0, number == 0].index(True)
         return sections[wanted if wanted < len(sections) else 0][1]
     for condition, tokens in sections:
         if condition is None:

@@ -24,6 +24,7 @@ from raftpay.payment_files.formats.columns import TITLE_ROWS_MAX, ColumnMapping,
 from raftpay.payment_files.formats.csv_reader import TableRow
 from raftpay.payment_files.formats.table import TableSource
 from raftpay.payment_files.ids import digest
+from raftpay.payment_files.lines import abridged
 from raftpay.payment_files.options import PayOptions
 from raftpay.payment_files.spool import FileCopy
 
@@ -97,7 +98,7 @@ def open_workbook(copy: FileCopy, options: PayOptions) -> TableSource:
     table.understood.insert(0, f"workbook, sheet {sheet.name!r}{among}")
     table.understood += hidden_notes
     if others := [other.label for other in sheets if other is not sheet]:
-        table.understood.append(f"sheets not read: {_abridged(others)}")
+        table.understood.append(f"sheets not read: {abridged(others)}")
     return table
 
 
@@ -155,9 +156,9 @@ def _check_shown(sheet: _Sheet, columns: ColumnMapping, options: PayOptions) -> 
 
     notes = []
     if hidden_lines:
-        notes.append(f"hidden rows {'read' if choice == 'read' else 'left out'}: {_abridged(hidden_lines)}")
+        notes.append(f"hidden rows {'read' if choice == 'read' else 'left out'}: {abridged(hidden_lines)}")
     if hidden_names:
-        notes.append(f"hidden columns read: {_abridged(hidden_names)}")
+        notes.append(f"hidden columns read: {abridged(hidden_names)}")
     return notes
 
 
@@ -175,22 +176,17 @@ def _check_hidden_allowed(lines: list[str], names: list[str], options: PayOption
     """Raise ConfigError unless --hidden says what to do with the hidden rows `lines` and the hidden columns `names`."""
     choice = options.layout.hidden
     if lines and not choice:
-        also = f", and uses the hidden columns {_abridged(names)}" if names else ""
+        also = f", and uses the hidden columns {abridged(names)}" if names else ""
         raise ConfigError(
-            f"{options.path} has rows that are hidden or filtered out: {_abridged(lines)}. Nothing was sent. "
+            f"{options.path} has rows that are hidden or filtered out: {abridged(lines)}. Nothing was sent. "
             f"--hidden skip leaves them out, and --hidden read sends them too{also}"
         )
     if names and choice != "read":
-        also = f". That also sends the hidden rows: {_abridged(lines)}" if lines else ""
+        also = f". That also sends the hidden rows: {abridged(lines)}" if lines else ""
         raise ConfigError(
-            f"{options.path} has hidden columns that decide what is sent: {_abridged(names)}. Nothing was sent. "
+            f"{options.path} has hidden columns that decide what is sent: {abridged(names)}. Nothing was sent. "
             f"Show them, or give --hidden read to use all that is hidden{also}"
         )
-
-
-def _abridged(names: Sequence[str]) -> str:
-    """Join the first ten names for a message, and count the rest."""
-    return ", ".join(names[:10]) + (f" and {len(names) - 10:,} more" if len(names) > 10 else "")
 
 
 def _parse_sheets(copy: FileCopy, name: str) -> list[_Sheet]:

@@ -433,11 +433,9 @@ def _id_from_bank(bank: str, transaction_id: str) -> str:
 
 
 def _metadata(identifiers: PaymentIdentifiers) -> dict[str, str]:
-    metadata = (
-        {}
-        if identifiers.end_to_end_id in ("", values.NOT_PROVIDED)
-        else {values.END_TO_END_ID: identifiers.end_to_end_id}
-    )
+    metadata = {}
+    if identifiers.end_to_end_id not in ("", values.NOT_PROVIDED):
+        metadata[values.END_TO_END_ID] = identifiers.end_to_end_id
     if identifiers.uetr:
         metadata[values.UETR] = identifiers.uetr
     return metadata
@@ -467,11 +465,9 @@ def _identity(kind: str, transfer: Transfer, identifiers: PaymentIdentifiers) ->
     """Return the identifier that must be unique among a message's payments, or "" if this payment has none."""
     if kind != ORDER:
         return transfer.id
-    return (
-        ""
-        if identifiers.end_to_end_id == values.NOT_PROVIDED
-        else f"{transfer.debit_account} {identifiers.end_to_end_id}"
-    )
+    if identifiers.end_to_end_id == values.NOT_PROVIDED:
+        return ""
+    return f"{transfer.debit_account} {identifiers.end_to_end_id}"
 
 
 class _Repeats:

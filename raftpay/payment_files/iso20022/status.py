@@ -251,12 +251,10 @@ def _payment_xml(identifiers: PaymentIdentifiers, result: int) -> str:
     """Return the XML with the status of one payment."""
     if result == _R.CREATED:
         status = f"<TxSts>{PAID}</TxSts>{optional('AcctSvcrRef', values.short_id(identifiers.id))}"
+    elif result == _NOT_DUE:
+        status = _pending_xml(not_due_reason(identifiers.due).reason)
     else:
-        status = (
-            _refused_or_unknown_xml(result)
-            if result != _NOT_DUE
-            else _pending_xml(not_due_reason(identifiers.due).reason)
-        )
+        status = _refused_or_unknown_xml(result)
     return (
         f"<TxInfAndSts>{optional('OrgnlInstrId', identifiers.instruction_id)}"
         f"{optional('OrgnlEndToEndId', identifiers.end_to_end_id)}"

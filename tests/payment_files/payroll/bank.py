@@ -189,7 +189,7 @@ class _Pool:
                 raise _KilledError
             numbers = []
             if batch.events:
-                numbers, _ = await submitter.pay(batch.events, deadline_s=1)
+                numbers = await submitter.pay(batch.events, deadline_s=1)
             self._on_answer(batch, bytes(numbers))
         if process.kill:
             raise _KilledError
