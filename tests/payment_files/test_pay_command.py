@@ -160,7 +160,7 @@ def test_without_a_majority_the_exit_code_tells_whether_it_may_have_happened(
         (["payments.csv", "--exponent", "EUR=3"], "ISO 4217 gives EUR 2 decimals"),
         (["payments.csv", "--exponent", "BTC"], "expected CODE=N"),
         (["payments.csv", "--exponent", "BTC=19"], "expected 0 to 18"),
-        (["payments.csv", "--strict", "--skip-malformed"], "cannot be combined"),
+        (["payments.csv", "--is-payment", "4-9"], "expected the numbers of lines"),
         (["payments.csv", "--run", ""], "--run is empty, perhaps because a variable is not set"),
         (["payments.csv", "--new"], "--new needs --run"),
         (["payments.csv", "--report", "nowhere/r.csv"], "cannot be written in that folder"),

@@ -25,11 +25,11 @@ class RowKinds:
         self.places = [columns.places[name] for name in names if name in columns.places and name not in columns.values]
         self.header = [name.strip() for name in columns.names]
 
-    def payee(self, cells: list[str]) -> str | None:
-        """Return the account that tells this row from others, "" if the table has none, or None for no payment."""
+    def accounts(self, cells: list[str]) -> list[str] | None:
+        """Return the accounts that this row names, which may be none, or None if the row is no payment."""
         if not self.places:
             is_payment = len(cells) > (len(self.header) > 1) and not any(IS_LABEL(cell.strip()) for cell in cells)
-            return "" if is_payment and not self.is_header(cells) else None
+            return [] if is_payment and not self.is_header(cells) else None
         accounts = [cell_at(cells, place).strip() for place in self.places]
         if not all(accounts) or (accounts[0].endswith(self.header[self.places[0]]) and self.is_header(cells)):
             return None
@@ -37,7 +37,7 @@ class RowKinds:
         is_text = len(accounts) == 1 and (IS_LABEL(accounts[0]) or " " in accounts[0])
         if is_text and (HAS_WORD(accounts[0]) or not any(map(notation.split_amount, cells))):
             return None
-        return accounts[0]
+        return accounts
 
     def is_header(self, cells: list[str]) -> bool:
         return [cell.strip().lstrip("\ufeff") for cell in cells] == self.header

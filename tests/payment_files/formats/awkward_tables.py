@@ -111,3 +111,30 @@ class AwkwardTable:
 
     def as_workbook(self):
         return workbook(self._grid(float))
+
+
+class HonestList(AwkwardTable):
+    """A list in which each row with accounts is a payment, such as club dues, orders to one shop, or rents."""
+
+    def __init__(self, dice):
+        self._dice = dice
+        varying = dice.choice([["debit_account"], ["debit_account"], ["credit_account"], list(GIVEN)[:2], []])
+        self._names = {name: ACCOUNTS[: dice.choice([2, 9])] for name in varying}
+        self.settings = {name: GIVEN[name] for name in GIVEN if name not in varying and self._chance(0.4)}
+        self.key = dice.choice(["id", "Lfd. Nr.", "Invoice"])
+        self._columns = [self.key, "amount", "reference", *(name for name in GIVEN if name not in self.settings)]
+        dice.shuffle(self._columns)
+        self._amounts = dice.choice([range(500, 90000), [6000], range(1000, 8000, 1000)])
+        self._texts = dice.choice([["Dues 2027"], TEXTS, [*TEXTS, "", ""], TEXTS * 3 + TEXTS_LIKE_TOTALS[:2]])
+        self.rows = [Row(Kind.TEXT, {name: name for name in self._columns})]
+        payments = [self._add_payment() for _ in range(dice.choice([2, 3, 8, 12, 30]))]
+        if self._chance(0.3):
+            self.rows.append(Row(Kind.TOTAL, {"reference": "Total"}, sum(row.cents for row in payments)))
+
+    def _add_payment(self):
+        number = len(self.rows)
+        cells = GIVEN | {name: f"{name[0]}:{self._dice.choice(names)}" for name, names in self._names.items()}
+        cells |= {"id": f"p{number}", "Lfd. Nr.": str(number), "Invoice": f"R-{700 + number}"}
+        cells["reference"] = self._dice.choice(self._texts)
+        self.rows.append(Row(Kind.PAYMENT, cells, self._dice.choice(self._amounts)))
+        return self.rows[-1]

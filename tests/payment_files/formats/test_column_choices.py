@@ -55,6 +55,33 @@ def test_a_field_means_the_same_from_a_column_and_from_set(noun, fields):
         assert result(noun, columns, settings) == expected, chosen
 
 
+@pytest.mark.parametrize(
+    ("heading", "ignored"),
+    [("Notes", "Notes"), ("Notes", "5"), ("reference", "Reference"), ("code", "code"), ("metadata.a", "metadata.a")],
+)
+def test_an_ignored_column_is_not_sent_although_its_name_is_known(heading, ignored):
+    data = f"payer,payee,amount,currency,{heading}\nfirm,ann,1.00,EUR,7\n".encode()
+
+    (usual,), (payment,) = events(read(data)), events(read(data, layout=Layout(ignore=(ignored,))))
+
+    assert usual.reference or usual.code or usual.metadata
+    assert (payment.reference, payment.code, payment.metadata) == ("", 0, None)
+
+
+@pytest.mark.parametrize("name", [*HOLD, "id"])
+def test_a_column_that_decides_which_money_moves_cannot_be_ignored(name):
+    fields = HOLD | {"id": "p1"}
+
+    with pytest.raises(ConfigError, match=f"--ignore names the column '{name}', which gives each line's {name}"):
+        read(f"{','.join(fields)}\n{','.join(fields.values())}\n".encode(), layout=Layout(ignore=(name,)))
+
+
+def test_a_key_or_an_empty_column_of_ids_may_be_ignored_since_neither_is_sent():
+    data = b"Staff,payer,payee,amount,currency,Reference ID\n7,firm,ann,1.00,EUR,\n"
+
+    assert len(events(read(data, layout=Layout(key="Staff", ignore=("Staff", "Reference ID"))))) == 1
+
+
 def test_ignored_columns_beyond_the_first_twenty_are_counted(tmp_path):
     others = ",".join(f"extra{number}" for number in range(23))
     path = tmp_path / "wide.csv"

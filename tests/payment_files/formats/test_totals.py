@@ -11,7 +11,7 @@ from raftpay.payment_files.checking import copy_of, form_of
 from raftpay.payment_files.formats import source_of
 from tests.payment_files.back_office import HEADER
 from tests.payment_files.file_reader import read, rejections
-from tests.payment_files.formats.awkward_tables import GIVEN, AwkwardTable, Kind
+from tests.payment_files.formats.awkward_tables import GIVEN, AwkwardTable, HonestList, Kind
 from tests.payment_files.formats.table_reader import payments
 
 
@@ -60,6 +60,41 @@ def test_each_row_of_an_awkward_table_is_read_rightly_or_named(tmp_path, save, s
     assert without_needless_question >= 0.7 * len(seeds)
 
 
+def count_questions(seeds):
+    """Assert that each honest list is read whole, at most after the option that it names. Return how many needed it."""
+    asked_count = 0
+    for seed in seeds:
+        table = HonestList(random.Random(seed))
+        data = table.with_decimal_commas() if seed % 2 else table.with_decimal_points()
+        layout = Layout(set=table.settings, key=() if table.key == "id" else table.key)
+        (batch,) = read(data, layout=layout)
+        if batch.rejections:
+            asked_count += 1
+            lines = re.search("--is-payment ([0-9,]+)$", batch.rejections[0].reason)[1]
+            (batch,) = read(data, layout=layout, payment_lines=[int(line) for line in lines.split(",")])
+        sent = {line: payment.amount for line, payment in zip(batch.lines, batch.events, strict=True)}
+        assert (sent, batch.rejections) == (table.lines(Kind.PAYMENT), []), data.decode()
+    return asked_count
+
+
+@pytest.mark.parametrize("seeds", [range(30), pytest.param(range(1000), marks=pytest.mark.medium)])
+def test_an_honest_list_is_paid_as_it_is_or_with_the_one_option_that_its_message_names(seeds):
+    assert 0 < count_questions(seeds) <= 0.2 * len(seeds)
+
+
+def test_the_option_pays_only_the_lines_that_it_names(office):
+    text = HEADER + "".join(f"firm,ann,{euros},EUR,Rent\n" for euros in (1, 2, 3, 6))
+    run = ["--run", "june", "--new", "--key", "line"]
+
+    for flags, said in (
+        ([], "give --is-payment 4,5."),
+        (["--is-payment", "4"], "line 5: it may be a total"),
+        (["--is-payment", "3,4,5"], "names line 3, which is not in doubt"),
+    ):
+        assert (office.pay(text, *run, *flags), said in office.said) == (2, True)
+    assert (office.pay(text, *run, "--is-payment", "4,5"), office.has("ann")) == (0, [12])
+
+
 BOTH_ACCOUNTS = "debit_account,credit_account,amount,reference / "
 
 
@@ -73,6 +108,13 @@ def euros(rows):
     ("rows", "paid"),
     [
         ("amount / 1 / 1 / 1", [1, 1, 1]),
+        ("debit_account,credit_account,amount / ann,club,6 / bob,club,6 / cho,club,12", [6, 6, 12]),
+        ("debit_account,reference,amount / ann,Dues,6 / bob,Total dues,6", [6, 6]),
+        ("credit_account,reference,amount / ann,Total Fuels,3 / bob,Oil,1 / cho,Oil,2", [3, 1, 2]),
+        ("reference,amount / Rent January,500 / Rent February,500", [500, 500]),
+        (BOTH_ACCOUNTS + "firm,ann,500,Rent / firm,ann,500,", [500, 500]),
+        (BOTH_ACCOUNTS + "firm,ann,1,Oil / firm,ann,2,Wax / firm,ann,90,", [1, 2, 90]),
+        ("id,reference,amount / p1,Oil,1 / p2,Wax,2 / p3,,3 / p4,Fee,1", [1, 2, 3, 1]),
         ("id,reference,amount / a,Fee 1,1 / b,Fee 2,2 / c,Fee 3,3 / d,Fee 4,4", [1, 2, 3, 4]),
         ("id,reference,amount / a,Rent,5 / b,Parking,5", [5, 5]),
         ("reference,amount / May,1 / ,2", [1, 2]),
@@ -171,7 +213,6 @@ def test_a_row_that_may_be_a_wrong_total_is_named_and_not_paid(rows, lines):
         ("firm,ann,500,Wage / firm,bob,50,Wage / firm,bob,550,{} / firm,cho,7,Wage", 4),
         ("firm,ann,500,Wage / ,,500,Subtotal / firm,bob,5,Wage / firm,cho,6,Wage / firm,cho,11,{}", 6),
         ("firm,ann,500,Wage / firm,bob,5,Wage / firm,cho,open,Wage / firm,cho,555,{}", 5),
-        ("firm,ann,500,Rent / firm,ann,500,{}", 3),
     ],
 )
 def test_a_filled_down_total_is_not_paid_whatever_its_label(rows, line, label):

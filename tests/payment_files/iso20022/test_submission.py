@@ -65,7 +65,7 @@ def test_a_refusal_is_final_and_keeps_its_reason(office):
     assert office.pay(order) == 1
     assert office.answer() == first.xml
     assert "--retry-refused" not in office.said
-    for option in (["--retry-refused"], ["--run", "x"], ["--skip-malformed"]):
+    for option in (["--retry-refused"], ["--run", "x"], ["--skip-malformed"], ["--again"], ["--ignore", "a"]):
         assert office.pay(order, *option) == 2
         assert "for tables" in office.said
     assert office.received() == 1000
