@@ -1,27 +1,27 @@
-"""Stores the keys of each file of a run, and refuses a file that has only some of another file's paid keys.
+"""Stores the keys of each file of a run, and refuses a later file in which paid lines may have other keys.
 
-Such a file may be the other one with a changed key, which would be paid again. With `--key credit_account`, that
-happens whenever an employee gets a new account. The whole list shows that no key has changed, and a file that has only
-unpaid keys claims nothing about the others.
+A file that has only some of another file's paid keys may be that file with a changed key, which would be paid again.
+With `--key credit_account`, that happens whenever an employee gets a new account. A file that has only unpaid keys
+claims nothing about the others. And a whole list may have been renumbered, if its key is a row's number.
 """
 
 from base64 import b64decode, b64encode
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import AsyncIterator, Collection, Iterator, Sequence
 from hashlib import blake2b
-from itertools import takewhile
-from typing import Final
+from itertools import batched, takewhile
+from typing import Final, cast
 
 from raftpay.errors import ConfigError
-from raftpay.ledger import TransferRecord
+from raftpay.ledger import Transfer, TransferRecord
 from raftpay.payment_files.ids import KEY_HASH_BYTES, KeyedIds
+from raftpay.payment_files.lines import abridged
 from raftpay.payment_files.options import PayOptions
 from raftpay.payment_files.register import ITEMS_PER_REQUEST, FileRegister, register_record
 from raftpay.payment_files.spool import CheckedBatches
-from raftpay.payment_files.submitter import lookup_payments
+from raftpay.payment_files.submitter import is_same_payment, lookup_payments
 
 # In Base64, the hashes of eight keys fit into a record's reference.
 _PIECE_BYTES: Final = 8 * KEY_HASH_BYTES
-_SHOWN_MAX: Final = 10
 
 
 class KeyList:
@@ -46,15 +46,15 @@ class KeyList:
         # A file that is resumed has been compared with the files before it.
         others = list(takewhile(lambda file: file.reference != f"{content} {self.digest}", reversed(files)))
         is_resumed = len(others) < len(files)
+        if len(files) > is_resumed:
+            await self._check_not_renumbered()
         others = [file for file in others if not file.reference.endswith(self.digest)]
         own = set(_cut(self._hashes, KEY_HASH_BYTES)) if others else set()
         for file in others:
-            their_content, their_digest = file.reference.split()
-            pieces = await self._register.entries(f"ids:{their_digest}:keys")
-            theirs = {key for piece in pieces for key in _cut(b64decode(piece.reference), KEY_HASH_BYTES)}
+            theirs = await self._keys_of(file)
             if theirs <= own or (is_resumed and own <= theirs):
                 continue
-            if their_content == content and not own <= theirs:
+            if file.reference.startswith(content) and not own <= theirs:
                 raise ConfigError(
                     f"{self._options.path} had other keys when it was begun, and nothing was sent. Read it with the "
                     "same options as then, such as --encoding and --map, or its lines would be paid again"
@@ -63,42 +63,75 @@ class KeyList:
             if not shared or (is_resumed and len(await self._find_paid(own - theirs)) == len(own - theirs)):
                 continue
             if gone := await self._find_paid(theirs - own):
-                raise self._partial_error(file, shared, gone.values())
+                raise self._partial_error(file, shared, [payment.credit_account for payment in gone.values()])
+
+    async def _check_not_renumbered(self) -> None:
+        """Raise ConfigError if a paid line has moved to an unpaid key, while its old key names another line."""
+        displaced, unpaid = set[tuple[object, ...]](), list[tuple[int, Transfer]]()
+        async for line, row, paid in self._rows():
+            if paid:
+                displaced |= _traits(paid) - _traits(row)
+            else:
+                unpaid.append((line, row))
+        # A malformed line may name anybody.
+        skipped = {KeyedIds.hash_in(each.id) for batch in self._checked for each in batch.rejections if each.id}
+        displaced.update(*map(_traits, (await self._find_paid(skipped)).values()))
+        if lines := [line for line, row in unpaid if not displaced.isdisjoint(_traits(row))]:
+            raise ConfigError(
+                f"{self._options.path}, line {abridged(lines)}: this was paid under a key that another line has now, "
+                "so the lines may have been renumbered. Nothing was sent. Give each paid line the key, accounts and "
+                "amount with which it was paid, and each new line an unused key"
+            )
+
+    async def repeats(self, file: TransferRecord) -> bool:
+        """Return whether this file has just the keys of the run's `file`, and each paid line as it was paid."""
+        if await self._keys_of(file) != set(_cut(self._hashes, KEY_HASH_BYTES)):
+            return False
+        paid_rows = ((row, paid) async for _, row, paid in self._rows() if paid)
+        return all([is_same_payment(paid, row) and paid.reference == row.reference async for row, paid in paid_rows])
+
+    async def _rows(self) -> AsyncIterator[tuple[int, Transfer, TransferRecord | None]]:
+        """Yield each valid line's number and transfer, and the payment that the run has made for its key."""
+        for batch in self._checked:
+            payments = await lookup_payments(self._register.client, [event.id for event in batch.events])
+            for row in zip(batch.lines, cast("list[Transfer]", batch.events), payments, strict=True):
+                yield row
+
+    async def _keys_of(self, file: TransferRecord) -> set[bytes]:
+        pieces = await self._register.entries(f"ids:{file.reference.split()[1]}:keys")
+        return {key for piece in pieces for key in _cut(b64decode(piece.reference), KEY_HASH_BYTES)}
 
     async def describe_unpaid(self, lines: Collection[int]) -> str:
         """Return a short list of those of these lines whose keys the run has not paid, or "" if there are none."""
-        line_by_key = {key: line for line, key in self._keys_with_lines() if line in lines}
-        paid = await self._find_paid(line_by_key)
-        return _abridged([str(line) for key, line in line_by_key.items() if key not in paid])
+        return abridged([line async for line, _, paid in self._rows() if line in lines and not paid])
 
-    def _keys_with_lines(self) -> Iterator[tuple[int, bytes]]:
-        lines = (line for batch in self._checked for line in batch.lines)
-        return zip(lines, _cut(self._hashes, KEY_HASH_BYTES), strict=True)
-
-    async def _find_paid(self, keys: Collection[bytes]) -> dict[bytes, str]:
-        """Return the payee of each of these keys that the run has paid."""
-        ids, ordered = KeyedIds(self._options.run), sorted(keys)
-        payees = dict[bytes, str]()
-        for first in range(0, len(ordered), ITEMS_PER_REQUEST):
-            page = ordered[first : first + ITEMS_PER_REQUEST]
+    async def _find_paid(self, keys: Collection[bytes]) -> dict[bytes, TransferRecord]:
+        """Return the payment for each of these keys that the run has paid."""
+        ids = KeyedIds(self._options.run)
+        payments = dict[bytes, TransferRecord]()
+        for page in batched(keys, ITEMS_PER_REQUEST, strict=False):
             records = await lookup_payments(self._register.client, list(map(ids.id_of_hash, page)))
-            payees |= {key: record.credit_account for key, record in zip(page, records, strict=True) if record}
-        return payees
+            payments |= {key: record for key, record in zip(page, records, strict=True) if record}
+        return payments
 
     def _partial_error(self, other: TransferRecord, shared: Collection[bytes], gone: Collection[str]) -> ConfigError:
-        paid_lines = [str(line) for line, key in self._keys_with_lines() if key in shared]
+        lines = (line for batch in self._checked for line in batch.lines)
+        paid_lines = [
+            line for line, key in zip(lines, _cut(self._hashes, KEY_HASH_BYTES), strict=True) if key in shared
+        ]
         return ConfigError(
-            f"{self._options.path} has some paid keys of {other.metadata['file']} (line {_abridged(paid_lines)}), but "
-            f"lacks others (paid to {_abridged(sorted(gone))}), so a key may have changed. Nothing was sent. Give the "
+            f"{self._options.path} has some paid keys of {other.metadata['file']} (line {abridged(paid_lines)}), but "
+            f"lacks others (paid to {abridged(sorted(gone))}), so a key may have changed. Nothing was sent. Give the "
             "whole list, with each key as it was paid, or only the lines that are not paid yet. A second payment to "
             "somebody needs a key or a run of its own"
         )
 
 
+def _traits(payment: Transfer | TransferRecord) -> set[tuple[object, ...]]:
+    """Return what tells a line from others: its payee, or if many have that its payer too, or else also its amount."""
+    parts = payment.credit_account, payment.debit_account, payment.amount
+    return {parts[:1], parts[:2], parts}
+
+
 def _cut(data: bytes, size: int) -> Iterator[bytes]:
     return (data[start : start + size] for start in range(0, len(data), size))
-
-
-def _abridged(texts: Sequence[str]) -> str:
-    more = f" and {len(texts) - _SHOWN_MAX:,} more" if len(texts) > _SHOWN_MAX else ""
-    return ", ".join(texts[:_SHOWN_MAX]) + more

@@ -88,6 +88,8 @@ class Story:
     meant: Counter[str] = field(default_factory=Counter)
     month: int = 0
     has_ids: bool = False
+    # The last line of the file.
+    remark: str = ""
     path: Path = field(init=False)
     # As typed, with their values.
     flags: dict[str, str] = field(default_factory=dict)
@@ -153,7 +155,7 @@ class Story:
         """Save the file, as this editor or that would."""
         rows = [["id" if self.has_ids else "Nr", *HEADER], *([line.id, *line.cells()] for line in self.file)]
         chance = self.dice.random()
-        rows = [["Salaries"], []][: self.dice.choice([0, 0, 0, 2])] + rows
+        rows = [["Salaries"], []][: self.dice.choice([0, 0, 0, 2])] + rows + [[self.remark]] * bool(self.remark)
         if chance < 0.03:
             self.path.write_bytes(workbook(rows))
         elif chance < 0.3:
@@ -256,8 +258,12 @@ class Story:
     def decide(self, told: Told) -> None:
         name = f"month-{self.month}"
         if told.says("it may be a total"):
-            self.dice.shuffle(self.file)
-            self.add(1)
+            self.flags["--is-payment"] = re.search(r"--is-payment ([0-9,]*[0-9])", told.text)[1]
+        elif told.says("Leave out the option"):
+            del self.flags["--is-payment"]
+        elif told.says("--again is refused"):
+            # Last month's lines were paid with other references, so that file is never finished.
+            self.remark = f"# month {self.month}"
             self.write()
         elif told.says("malformed line"):
             if self.dice.random() < 0.5:
@@ -352,6 +358,7 @@ def judge(seed: int, kind: type[Story] = Story) -> Story:
 def main(kind: type[Story] = Story) -> None:
     parser = argparse.ArgumentParser(description="Fresh stories for the judge of `raftpay pay`.")
     parser.add_argument("--for", dest="seconds", type=float, default=60.0)
+    parser.add_argument("--count", type=int, help="play this many, however long that takes")
     parser.add_argument("--seed", type=int, help="play this one only, and tell it")
     given = parser.parse_args()
     if given.seed is not None:
@@ -359,7 +366,7 @@ def main(kind: type[Story] = Story) -> None:
         return
     seed, ends_at = int(time.time() * 1000), time.monotonic() + given.seconds
     for number in itertools.count():
-        if time.monotonic() > ends_at:
+        if number == given.count if given.count else time.monotonic() > ends_at:
             sys.stdout.write(f"{number} stories, all just\n")
             return
         judge(seed + number, kind)

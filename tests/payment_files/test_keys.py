@@ -17,6 +17,7 @@ from tests.manual import block
 from tests.payment_files.back_office import DAY_NS, HEADER, new_run
 from tests.payment_files.file_reader import events, read, rejections
 from tests.payment_files.scripted_node import Fate
+from tests.tables import table
 
 KEYED = new_run("2026-12", "Nr")
 LATER = ("--run", "2026-12")
@@ -110,6 +111,81 @@ def test_a_refused_key_is_retried_from_any_file_and_paid_once(office):
     assert pay(office, "rest", owed, *LATER, "--retry-refused") == 0
     assert pay(office, "salaries", owed + BOB, *KEYED, "--retry-refused") == 0
     assert office.has("ann", "bob") == [5, 200]
+
+
+def numbered(*lines):
+    return "".join(f"{number},{line},EUR,Wage\n" for number, line in enumerate(lines, 1))
+
+
+@table(
+    "first, later",
+    {
+        "inserted": (["firm,ann,1", "firm,cho,3"], ["firm,ann,1", "firm,bob,3", "firm,cho,3"]),
+        "inserted and raised": (["firm,ann,1", "firm,cho,3"], ["firm,ann,1", "firm,bob,2", "firm,cho,4"]),
+        "sorted onto a refused key": (["firm,ann,1", "poor,bob,2"], ["poor,bob,2", "firm,ann,1"]),
+        "many payers": (["ann,firm,6", "cho,firm,6"], ["ann,firm,6", "bob,firm,6", "cho,firm,6"]),
+        "one payer and payee": (["firm,ann,1", "firm,ann,5"], ["firm,ann,1", "firm,ann,2", "firm,ann,5"]),
+        "the new line is malformed": (["firm,ann,1"], ["firm,bob,open", "firm,ann,1"]),
+    },
+)
+def test_a_renumbered_list_is_refused(office, first, later):
+    pay(office, "wages", numbered(*first), *KEYED)
+    paid = list(office.node.created)
+
+    assert pay(office, "later", numbered(*later), *LATER, "--retry-refused", "--skip-malformed") == 2
+    assert f"line {len(later) + 1}: this was paid under a key that another line has now" in office.said
+    assert office.node.created == paid
+
+
+def test_a_corrected_line_and_a_second_payment_to_somebody_else_are_no_renumbering(office):
+    pay(office, "wages", numbered("firm,ann,1", "firm,bob,2"), *KEYED)
+
+    assert pay(office, "later", numbered("firm,ann,1", "firm,cho,2", "firm,ann,7"), *LATER) == 1
+    assert office.has("ann", "bob", "cho") == [8, 2, 0]
+
+
+@pytest.mark.parametrize(
+    ("numbers", "is_counter"),
+    [("1 2 3", True), ("0 1 2", True), ("2 3 4", True), ("01. 02. 03.", True), ("7 8 9", False), ("1 3 4", False)],
+)
+def test_a_column_that_counts_the_rows_is_offered_last_and_with_the_caveat_of_line(office, numbers, is_counter):
+    lines = (f"{number},{line}" for number, line in zip(numbers.split(), (ANN, BOB, CHO), strict=True))
+    text = "S/N,Staff," + HEADER + "".join(lines)
+
+    assert office.pay(text) == 2
+    assert (office.said.index("--key Staff") < office.said.index("--key S/N")) is is_counter
+    assert ("--key S/N, which counts the rows" in office.said) is is_counter
+    assert office.pay(text, *new_run("june", "S/N"), "--ignore", "Staff") == 0
+    assert ("cannot take a corrected copy" in office.said) is is_counter
+
+
+def test_a_job_that_exports_the_same_payments_again_repeats_its_command(office):
+    def job(minute, *lines):
+        return office.pay(f"Exported 17:0{minute}\n{TOP}{''.join(lines)}", *KEYED, "--retry-refused")
+
+    owed = "17,poor,ann,5,EUR,Wage\n"
+    assert job(0, owed, BOB) == 1
+    office.fund()
+
+    for other_month in ([owed, BOB.replace("200", "201")], [owed, BOB.replace("Wage", "May")], [owed, BOB, CHO]):
+        assert (job(1, *other_month), "leave out --new" in office.said) == (2, True)
+    assert [job(2, BOB, owed), job(3, owed, BOB)] == [0, 6]
+    assert office.has("ann", "bob") == [5, 200]
+
+
+@pytest.mark.parametrize("is_finished", [True, False], ids=["by a retry", "never"])
+def test_again_is_refused_while_another_run_of_the_file_is_unfinished(office, is_finished):
+    lines, january = "17,poor,ann,5,EUR,Wage\n" + BOB, [*new_run("2027-01", "Nr"), "--again"]
+    assert pay(office, "wages", lines, *KEYED) == 1
+    office.fund()
+
+    assert pay(office, "wages", lines, *january) == 2
+    assert "--again is refused" in office.said
+    assert "--run 2026-12, begun" in office.said
+    if is_finished:
+        assert pay(office, "wages", lines, *LATER, "--retry-refused") == 0
+    assert pay(office, "wages", lines + ("" if is_finished else "# January 2027\n"), *january) == 0
+    assert office.has("ann", "bob") == [10 if is_finished else 5, 400]
 
 
 SPELLINGS = [

@@ -129,8 +129,17 @@ def test_any_other_file_is_refused_at_any_age(office, pay_then, commit, then, pa
     office.node.ahead_ns = 400 * DAY_NS
 
     assert [office.pay(None, *flags) for flags in ([], NEW[:2], NEW, new_run("december"))] == [2, 2, 2, 2]
-    assert "raftpay 0.12.0" in office.said
+    assert "pay only the others, in a new file and run" in office.said
     assert len(office.node.created) == paid_count
+
+
+def test_the_rest_of_an_unfinished_file_is_paid_as_the_message_says_and_never_with_again(office, pay_then):
+    pay_then(V0_12, PLAIN)
+
+    assert office.pay(None, *NEW, "--again", "--unrelated") == 2
+    assert "--again is refused" in office.said
+    assert office.pay(HEADER + "".join(LINES[1:]), *NEW, "--unrelated") == 0
+    assert office.has("ann", "bob", "cho") == [1, 2, 4]
 
 
 def test_a_copy_in_other_bytes_is_refused_at_any_age_and_equal_wages_need_again(office, pay_then):

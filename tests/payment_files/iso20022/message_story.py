@@ -1,6 +1,7 @@
 """The judge's payer with ISO 20022 messages. He believes the answer beside the file, and nothing else.
 
-He changes a message that he has sent, cuts it off and exports it anew, while a colleague sends it to a gateway.
+He changes a message that he has sent, cuts it off and exports it anew, while a colleague sends it to a gateway. He
+often corrects a pain.001 by exporting the whole month again under a new MsgId, with the payments that are made already.
 """
 
 import asyncio
@@ -29,6 +30,7 @@ class MessageStory(Story):
     version: list[tuple[Line, Payment]] = field(default_factory=list)
     message_number: int = 0
     is_interbank: bool = False
+    exports_all: bool = False
 
     def __post_init__(self) -> None:
         Story.__post_init__(self)
@@ -49,12 +51,13 @@ class MessageStory(Story):
 
     def next_message(self) -> None:
         self.message_number += 1
+        self.exports_all = not self.is_interbank and self.dice.random() < 0.6
         self.sent.clear()
 
     def write(self) -> None:
         self.version = [
             (line, Payment(line.id[:8], line.payee, amount_of(line), line.forms[-1], line.payer, uetr=line.id))
-            for line in self.unpaid
+            for line in (self.file if self.exports_all else self.unpaid)
         ]
         self.save()
 
@@ -81,8 +84,12 @@ class MessageStory(Story):
             self.next_message()
         elif chance < 0.8:
             self.dice.shuffle(self.unpaid)
+            self.dice.shuffle(self.file)
         else:
             self.dice.choice(self.unpaid).forms.append(f"text {len(self.told)}")
+        if not self.is_interbank and self.dice.random() < 0.5:
+            self.tell("a corrected export")
+            self.next_message()
         self.write()
 
     def copy(self) -> Path:
@@ -118,10 +125,11 @@ class MessageStory(Story):
             raise Injustice(f"exit code {told.code} with {statuses}")
         if "PDNG" in statuses:
             return False
-        for (line, _), status in zip(self.version, statuses, strict=True):
-            if status == "ACSC":
-                self.unpaid.remove(line)
-            else:
+        reasons = [each.findtext("StsRsnInf/Rsn/Cd") for each in answer.iter("TxInfAndSts")]
+        for (line, _), status, reason in zip(self.version, statuses, reasons, strict=True):
+            if status == "ACSC" or reason == "DUPL":
+                self.unpaid = [each for each in self.unpaid if each is not line]
+            elif self.is_interbank:
                 self.renew(line)
         if "RJCT" in statuses:
             self.fix_file()

@@ -9,6 +9,7 @@ import random
 import re
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from itertools import count
 
 from raftpay.payment_files import Layout
 from tests.payment_files.payroll.bank import MINUTE_NS, Process, run_pay
@@ -27,6 +28,8 @@ class Way(Enum):
     IDS = ""
     EMPLOYEE = "Personalnummer"
     PAYEE = "credit_account"
+    # Each export numbers its rows from 1, and is of the whole month.
+    ROW_NUMBER = "Lfd. Nr."
 
 
 class Export(Enum):
@@ -56,6 +59,10 @@ class Sheet:
     # The options with which she runs it, if it is not for the month's own run.
     options: dict = field(default_factory=dict)
     depth: int = 0
+    remark: str = ""
+
+    def __post_init__(self):
+        self.numbers = list(range(1, len(self.rows) + 1))
 
     def sendable(self, *beliefs):
         return [debt for debt, row in zip(self.debts, self.rows, strict=True) if debt.belief in beliefs and row.cents]
@@ -70,6 +77,7 @@ class Clerk:
         self._folder = folder
         self._sheets = []
         self._slip = None
+        self._unused_numbers = count(1000)
         # The last file in which each debt was sent without being paid.
         self._last_sheet = {}
 
@@ -81,6 +89,8 @@ class Clerk:
         month = self._firm.month_before(back)
         debts = self._firm.debts_of(month)
         sheets = [sheet for sheet in self._sheets if sheet.month == month]
+        if self._way is Way.ROW_NUMBER and export is not Export.AGAIN:
+            export = Export.WHOLE
         if export is Export.AGAIN and sheets:
             await self._deal(sheets[order % len(sheets)], kill)
             return
@@ -129,7 +139,10 @@ class Clerk:
             amount = f"{cents / 100:.2f}" if cents else "open"
             line = f"{number}{debt.mark},{sheet.payer},{account},{amount},EUR,{reference}"
             lines.append(f"{period(debt.month)}-{number}-{debt.slot},{line}" if self._way is Way.IDS else line)
-        return "\n".join(lines) + "\n"
+        if self._way is Way.ROW_NUMBER:
+            numbers = (self._way.value, *sheet.numbers)
+            lines = [f"{number},{line.partition(',')[2]}" for number, line in zip(numbers, lines, strict=True)]
+        return "\n".join(lines) + "\n" + sheet.remark
 
     def _first_options(self, sheet):
         if sheet.options or self._way is Way.IDS:
@@ -150,7 +163,9 @@ class Clerk:
         bank.now_ns += 5 * MINUTE_NS
         path = self._folder / sheet.name
         path.write_text(self._text(sheet))
-        process = Process(bank, lambda transfer: self._firm.record_payment(transfer, sheet.debts), kill, pace)
+        process = Process(
+            bank, lambda transfer: self._firm.record_payment(transfer, sheet.debts, sheet.numbers), kill, pace
+        )
         layout = Layout(key=self._way.value) if options.get("is_new") else Layout()
         result = await run_pay(process, path, batch=len(sheet.rows) // 3 + 1, layout=layout, **options)
         said = result if result is None or isinstance(result, str) else (result.summary.created, result.rejected)
@@ -197,6 +212,14 @@ class Clerk:
         own, name = period(sheet.month), options["run"]
         is_extra = "extra" in name
         listed = re.findall(r"^  --run (\S+), begun", said, re.MULTILINE)
+        if "--again is refused" in said:
+            # She knows that the listed run is another month's.
+            sheet.remark = f"# {own}\n"
+            return {}
+        if self._way is Way.ROW_NUMBER and ("renumbered" in said or "has some paid keys" in said):
+            return await self._renumber(sheet, options, kill)
+        if "renumbered" in said:
+            return await self._pay_only_unpaid(sheet, options, [], kill)
         if "add --again" in said:
             return {"run": own, "is_new": False} if own in listed and not is_extra else {"is_again": True}
         if "begin a run" in said:
@@ -229,6 +252,14 @@ class Clerk:
         await self._pay_further(sheet, further, options["run"])
         unpaid = [debt for debt in sheet.sendable(*UNPAID) if self._way is Way.EMPLOYEE or debt not in further]
         await self._pay_apart(sheet, unpaid, options | {"is_new": False}, kill)
+
+    async def _renumber(self, sheet, options, kill):
+        """She exports the month again, and gives each paid line its old number and each other line an unused one."""
+        if sheet.depth < _DEPTH_MAX:
+            whole = self._export(sheet.month, self._firm.debts_of(sheet.month))
+            whole.options, whole.depth = options | {"is_new": False}, sheet.depth + 1
+            whole.numbers = [debt.paid_number or next(self._unused_numbers) for debt in whole.debts]
+            await self._deal(whole, kill)
 
     @staticmethod
     def _give_own_key(debt):
@@ -282,6 +313,8 @@ class Clerk:
                 refused[debt] = debt.belief
                 if debt.belief is not Belief.PAID:
                     debt.belief, self._last_sheet[debt] = Belief.REFUSED, sheet
+        if further and self._way is Way.ROW_NUMBER:
+            return await self._renumber(sheet, options, kill)
         await self._pay_further(sheet, further, name)
         if further and self._way is Way.EMPLOYEE:
             return {}
@@ -291,7 +324,7 @@ class Clerk:
         )
         if options.get("is_retry") or not (has_funds and is_fixed):
             return None
-        if all(debt.run == options.get("run", "") for debt in refused):
+        if self._way is Way.ROW_NUMBER or all(debt.run == options.get("run", "") for debt in refused):
             return {"is_retry": True}
         return await self._regroup(sheet, options, kill)
 

@@ -53,6 +53,8 @@ class Debt:
     is_reworded: bool = False
     # The row as it was paid. The clerk may read it in the payee's statement.
     paid_as: Row | None = None
+    # In a numbered list, the number of that row.
+    paid_number: int = 0
     belief: Belief = Belief.NEW
     # The clerk's notes: the run under which she has sent it, and what she adds to the employee's number.
     run: str = ""
@@ -164,6 +166,14 @@ class Firm:
         reference = wage.reference if is_twin else f"Refund {len(self.debts)}"
         self.debts.append(Debt(wage.month, wage.employee, slot, wage.account, cents, reference))
 
+    def hire(self, back, which):
+        """A new employee is owed a wage, which the payroll program lists in the middle."""
+        neighbour, employee = self._wage(back, which), len(self._accounts)
+        self._accounts.append(f"emp{employee}")
+        self.bank.open_accounts(self._accounts)
+        wage = Debt(neighbour.month, employee, 0, f"emp{employee}", neighbour.cents, neighbour.reference)
+        self.debts.insert(self.debts.index(neighbour), wage)
+
     def fix(self):
         self.bank.open_accounts(debt.account for debt in self.debts)
         self.bank.set_funds(AMPLE_CENTS)
@@ -171,8 +181,8 @@ class Firm:
         for debt in self.debts:
             debt.trouble = None
 
-    def record_payment(self, transfer, debts):
-        """Count a payment that the ledger has made for a file with these debts."""
+    def record_payment(self, transfer, debts, numbers):
+        """Count a payment that the ledger has made for a file with these debts, in the rows with these numbers."""
         group = int(re.match(r"emp(\d+)", transfer.credit_account)[1]), transfer.reference.removesuffix(REWORDED)
         self._paid[group] += 1
         # An excess counts at once, since a later month's debt could hide it.
@@ -181,6 +191,7 @@ class Firm:
         if unpaid := [debt for debt in debts if debt.group == group and not debt.paid_as]:
             debt = min(unpaid, key=lambda debt: debt.cents != transfer.amount)
             debt.paid_as = Row(transfer.credit_account, transfer.amount, transfer.reference)
+            debt.paid_number = numbers[debts.index(debt)]
 
     def judge(self):
         owed = Counter(debt.group for debt in self.debts)

@@ -2,8 +2,9 @@
 
     python -m tests.payment_files.payroll.sequences [--seed N] [--count N] [--way WAY] [--show]
 
-With ids, or with the employee's number as key, she must pay nobody twice. With the payee's account as key she may,
-if an account changes. Without options, this plays 500 fresh sequences in each way.
+With ids, the employee's number or a row's number as key, she must pay nobody twice. With the payee's account as key
+she may, if an account changes. No account changes in a numbered list, since nothing would identify that line any more.
+Without options, this plays 500 fresh sequences in each way.
 """
 
 import argparse
@@ -20,14 +21,14 @@ from tests.payment_files.payroll.bank import Kill, Phase, stand_ins
 from tests.payment_files.payroll.clerk import Clerk, Export, Slip, Way
 from tests.payment_files.payroll.firm import Firm, Habits, Trouble
 
-EXACT_WAYS = (Way.IDS, Way.EMPLOYEE)
+EXACT_WAYS = (Way.IDS, Way.EMPLOYEE, Way.ROW_NUMBER)
 _GAPS_DAYS = (0, 0, 1, 2, 3, 5, 7, 10, 20, 40, 100)
 _KILLS = [Kill(Phase.SET_UP, 1), Kill(Phase.SET_UP, 2), *(Kill(Phase.SENDING, count) for count in (0, 1, 1, 2, 3))]
 _FIRST_EXPORTS = {Export.WHOLE: 8, Export.IN_HALVES: 1, Export.TWO_AT_ONCE: 1}
 _LATER_EXPORTS = dict.fromkeys(Export, 1) | {Export.AGAIN: 3, Export.WHOLE: 4, Export.UNPAID_LINES: 3}
 
 
-def _events(dice):
+def _events(dice, way):
     """Yield the events of a sequence, each as the name of a method of Firm or Clerk and its arguments."""
 
     def happens(share):
@@ -50,7 +51,8 @@ def _events(dice):
                 ("fix",): 0.6,
                 ("change_amount", back, dice.randrange(120)): 0.12,
                 ("add_debt", back, dice.randrange(120), happens(0.3)): 0.2,
-                ("change_account", back, dice.randrange(120)): 0.08,
+                ("change_account", back, dice.randrange(120)): 0 if way is Way.ROW_NUMBER else 0.08,
+                ("hire", back, dice.randrange(120)): 0.25,
                 ("reword", back): 0.08,
                 ("change_payer", back): 0.08,
                 ("slip", Slip.MISSPELT_NAME): 0.08,
@@ -66,7 +68,7 @@ async def _play(seed, way):
     firm = Firm(Habits(dice.choice((3, 6, 12, 40)), *(dice.random() < 0.5 for _ in range(3))))
     with tempfile.TemporaryDirectory() as folder:
         clerk = Clerk(firm, way, Path(folder))
-        for name, *arguments in _events(dice):
+        for name, *arguments in _events(dice, way):
             clerk.log.append(f"# {name} {arguments}")
             result = getattr(firm if hasattr(firm, name) else clerk, name)(*arguments)
             if inspect.isawaitable(result):

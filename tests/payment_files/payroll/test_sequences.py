@@ -14,7 +14,7 @@ MANY = range(1001, 1101)
 
 @pytest.mark.parametrize("seeds", [pytest.param(FEW, id="few"), pytest.param(MANY, id="many", marks=pytest.mark.long)])
 @pytest.mark.parametrize("way", EXACT_WAYS)
-def test_a_clerk_with_ids_or_the_employees_number_pays_nobody_twice(way, seeds):
+def test_a_clerk_with_ids_or_numbers_pays_nobody_twice(way, seeds):
     result = tally(seeds, way)
 
     assert (result.twice, result.stuck) == ([], [])
@@ -28,6 +28,12 @@ def test_the_oracle_notices_ids_that_depend_on_a_lines_place(monkeypatch):
     monkeypatch.setattr("raftpay.payment_files.key_lists.KeyList.check_whole", accept)
 
     assert tally(FEW, Way.EMPLOYEE).twice
+
+
+def test_the_oracle_notices_a_renumbered_list_that_is_not_refused(monkeypatch):
+    monkeypatch.setattr("raftpay.payment_files.key_lists.KeyList._check_not_renumbered", accept)
+
+    assert tally(FEW, Way.ROW_NUMBER).twice
 
 
 async def accept(*_):
