@@ -5,13 +5,14 @@ step, and may die at it.
 """
 
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from itertools import batched, groupby
 from typing import Any, Final
 
+from msgspec import Struct
 from msgspec.structs import replace
 
-from raftpay import Account, AccountRecord, RaftpayError, Transaction, Transfer, from_json
+from raftpay import Account, AccountRecord, NotCommitted, RaftpayError, Transaction, Transfer, from_json
 from raftpay.outbox import statements
 from raftpay.outbox.binding import DEADLINE_S, LedgerBinding
 from raftpay.outbox.entries import Freeze, OutboxEntry, OutboxError, Request, transfers_in
@@ -19,6 +20,7 @@ from raftpay.outbox.sending import create_all
 from raftpay.outbox.store import OutboxStore, log, result_of
 
 _PAGE: Final = 1000
+_IDS_ASKED_MAX: Final = 8000
 _REFUSALS_SHOWN: Final = 10
 _LOOKUPS: Final[dict[type, str]] = {
     Account: "lookup_accounts",
@@ -102,16 +104,16 @@ class MissingEntries[Tx]:
                 return refusals
 
     async def give_up(
-        self, names: Sequence[str], recorded: Sequence[str], on_lost: Callable[[Tx, OutboxEntry], object] | None
+        self, names: Sequence[str], loss_ids: Collection[int], on_lost: Callable[[Tx, OutboxEntry], object] | None
     ) -> None:
-        """Give up the missing or waiting entries that have these names, and the entries that need them.
+        """Give up the missing or waiting entries that have these names, and those that need or act on them.
 
-        Raises OutboxError, and changes nothing, if one of `names` matches no entry. The names in `recorded` come from
-        the ledger, and may concern other senders.
+        The names that the ledger has recorded for the losses with the bootstrap ids `loss_ids` count too. Raises
+        OutboxError, and changes nothing, if one of `names` matches no entry.
         """
-        if not (names or recorded):
+        if not (names or loss_ids):
             return
-        waiting, done = await self._choose(names, recorded)
+        waiting, done = await self._choose(names, loss_ids)
         # The waiting ones go first, because a worker ends the pause as soon as nothing is missing.
         for part in batched(waiting, _PAGE, strict=False):
             await self._store.run(statements.GIVE_UP_WAITING, rows=[[entry.number] for entry in part])
@@ -123,29 +125,32 @@ class MissingEntries[Tx]:
             log.error("entry %d (%s) was done, and is now lost for good", entry.number, entry.request_id)
 
     async def _choose(
-        self, names: Sequence[str], recorded: Sequence[str]
+        self, names: Sequence[str], loss_ids: Collection[int]
     ) -> tuple[list[OutboxEntry], list[OutboxEntry]]:
         """Return the waiting and the done entries that are to be given up."""
-        patterns = _Patterns([*names, *recorded])
         unused = set(names)
         gone = set[int]()
+        gone_ids = set[str]()
         waiting: list[OutboxEntry] = []
         done: list[OutboxEntry] = []
         after = 0
         while rows := await self._store.run(statements.AT_RISK, number=after, lineage=self._lineage, limit=_PAGE):
             after = rows[-1][0]
-            for *fields, needs, is_missing in rows:
-                entry = OutboxEntry(*fields)
-                try:
-                    matched = patterns.matching(entry.request)
-                except RaftpayError:
-                    continue  # A row that cannot be read cannot be sent either.
+            page = [(OutboxEntry(*fields), needs, is_missing) for *fields, needs, is_missing in rows]
+            subjects = {entry.number: _Subjects.of(entry) for entry, _, _ in page}
+            asked = {id_ for subject in subjects.values() for id_ in subject.nameable_ids}
+            patterns = {*names, *await self._recorded_names(loss_ids, asked)}
+            for entry, needs, is_missing in page:
+                subject = subjects[entry.number]
+                matched = patterns.intersection(_names_for(subject.nameable_ids))
                 unused -= matched
-                if entry.state == "lost" or entry.result == "given_up":
-                    gone.add(entry.number)
-                elif (matched or needs in gone) and await self._is_absent(entry, is_missing=is_missing):
-                    gone.add(entry.number)
+                if entry.state != "lost" and entry.result != "given_up":
+                    is_chosen = matched or needs in gone or not gone_ids.isdisjoint(subject.targets)
+                    if not (is_chosen and await self._is_absent(entry, is_missing=is_missing)):
+                        continue
                     (waiting if entry.state == "waiting" else done).append(entry)
+                gone.add(entry.number)
+                gone_ids |= subject.own_ids
         if unused:
             raise OutboxError(
                 f"give_up: {', '.join(sorted(unused))} matches no entry that waits or may be lost, so nothing was "
@@ -153,22 +158,55 @@ class MissingEntries[Tx]:
             )
         return waiting, done
 
+    async def _recorded_names(self, loss_ids: Collection[int], ids: Collection[str]) -> set[str]:
+        """Return the mistakes and skips of these losses. A limited token is told only those that concern `ids`."""
+        names = set[str]()
+        if not loss_ids:
+            return names
+        for part in batched(ids, _IDS_ASKED_MAX, strict=False):
+            info = await result_of(self._binding.client.lineage(concerning=part, deadline_s=DEADLINE_S))
+            if f"{info.lineage:x}" != self._lineage:
+                raise NotCommitted("the ledger was recovered again, and may have lost its record of the mistakes")
+            for loss in info.losses:
+                if loss.bootstrap_id in loss_ids:
+                    names.update(loss.mistakes, loss.skipped)
+        return names
+
     async def _is_absent(self, entry: OutboxEntry, *, is_missing: bool) -> bool:
         # A waiting entry may have been paid without its answer being recorded.
         return is_missing or (entry.state == "waiting" and await self._look_up([entry.request]) == [None])
 
 
-class _Patterns:
-    """Names as `raftpay reconcile --mistake` takes them: an id of a request or an account, or a prefix and a star."""
+class _Subjects(Struct):
+    """The ids in a request: its own and those of its legs, its accounts, and what it captures, voids or reverses."""
 
-    def __init__(self, names: Sequence[str]) -> None:
-        self._names = set(names)
+    own_ids: set[str] = set()
+    accounts: set[str] = set()
+    targets: set[str] = set()
 
-    def matching(self, request: Request) -> set[str]:
-        ids = [request.id]
+    @classmethod
+    def of(cls, entry: OutboxEntry) -> _Subjects:
+        try:
+            request = entry.request
+        except RaftpayError:
+            return cls()  # A row that cannot be read cannot be sent either.
+        if isinstance(request, Account | Freeze):
+            return cls(accounts={request.id})
+        subjects = cls({request.id}, targets={request.reverses} if isinstance(request, Transaction) else set())
         for place, transfer in enumerate(transfers_in(request)):
-            ids += [transfer.id or f"{request.id}/{place}", transfer.debit_account, transfer.credit_account]
-        return self._names.intersection([*ids, *(f"{id_[:end]}*" for id_ in ids for end in range(len(id_) + 1))])
+            subjects.own_ids.add(transfer.id or f"{request.id}/{place}")
+            subjects.accounts |= {transfer.debit_account, transfer.credit_account} - {""}
+            subjects.targets.add(transfer.target_id)
+        return subjects
+
+    @property
+    def nameable_ids(self) -> set[str]:
+        return self.own_ids | self.accounts
+
+
+def _names_for(ids: Collection[str]) -> list[str]:
+    """Return every name that matches one of the ids as a `--mistake` does: the id itself, or a prefix and a star."""
+    return [*ids, *(f"{id_[:end]}*" for id_ in ids for end in range(len(id_) + 1))]
 
 
 def _time_of(request: Request, record: Any) -> int | None:

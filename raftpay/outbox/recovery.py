@@ -58,9 +58,9 @@ class _Gap(Struct, frozen=True):
         return any(loss.is_open for loss in self.losses)
 
     @property
-    def recorded_names(self) -> list[str]:
-        """The names that the operator has told `raftpay reconcile` to leave out."""
-        return [name for loss in self.losses for name in (*loss.mistakes, *loss.skipped)]
+    def deliberate_ids(self) -> set[int]:
+        """The bootstrap ids of the losses for which the ledger may have recorded names that must stay out."""
+        return {loss.bootstrap_id for loss in self.losses if loss.omission == "deliberate"}
 
     @property
     def obstacle(self) -> str | None:
@@ -131,7 +131,7 @@ class LossRecovery[Tx]:
                 )
             if gap.obstacle and (named := await self._name_missing()):
                 return f"{began}, and lacks {named}. {gap.obstacle}. Resolve the loss, and name what must stay out."
-        await missing.give_up(give_up or (), gap.recorded_names, self.on_lost)
+        await missing.give_up(give_up or (), gap.deliberate_ids, self.on_lost)
         if refusals := await missing.repeat(is_open=gap.is_open, is_asked=give_up is not None):
             return (
                 f"{began}, and these requests are not back: {'; '.join(refusals)}. Remove the cause or give them up, "
