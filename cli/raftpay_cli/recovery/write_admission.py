@@ -145,7 +145,10 @@ def admit(settings: CliSettings, yes: bool) -> int:
                 say("Nothing was changed.")
                 return ExitCode.NOT_COMMITTED
             client.admit_writes()
-            message = "Writes are admitted. Restart the programs that used the Python client before the loss."
+            message = (
+                "Writes are admitted. Check that each outbox goes on, and restart the other programs that used the "
+                "Python client before the loss."
+            )
             settings.mark_done(message)
     emit({"is_admitted": True, "lineage": str(epoch.lineage)}, is_json=settings.is_json, table=lambda: [message])
     return ExitCode.DONE_BEFORE if epoch.is_admitted else ExitCode.OK

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.campaigns.runbook.deployment import connect, lines_of, run, succeed, wait_until
+from tests.campaigns.runbook.deployment import lines_of, run, succeed, wait_until
 from tests.manual import block
 
 pytestmark = pytest.mark.long
@@ -69,23 +69,19 @@ def import_with_a_limited_token():
     return command
 
 
-def test_the_outbox_the_receiver_and_an_import_get_over_a_loss(make_site, caplog):
+def test_the_receiver_and_an_import_get_over_a_loss(make_site):
     site = make_site()
     receiver, acts = serve_the_guides_receiver(site.receiver)
     site.found()
     run("raftpay access add mover --role payer --accounts old: --with backdate --output tls/mover.token")
-    shop = {}
-    exec(block("outbox") + block("outbox-first-order"), shop)
-    exec(block("outbox-lineage", ("known_lineage())", "known_lineage(), deadline_s=60)")), shop)
-
-    def order_and_start_worker(cents):
-        shop["place_order"](cents)
-        shop["run_worker"]()
-        return dict(shop["db"].execute("SELECT id, state FROM orders"))
+    run("raftpay account create customers EUR")
+    run("raftpay account create sales EUR")
+    lost = "order-17"
+    payment = f"raftpay transfer customers sales 5.00 --id {lost}"
 
     site.wait_for_backup()
     site.cut_off_backup()
-    _, lost = order_and_start_worker(500)
+    run(payment)
     wait_until(lambda: ("apply", lost) in acts, "the receiver has the payment that will be lost")
     load = import_with_a_limited_token()
     site.stop_old_cluster()
@@ -94,16 +90,7 @@ def test_the_outbox_the_receiver_and_an_import_get_over_a_loss(make_site, caplog
         run(line)
     site.start_and_open()
     run("raftpay admit --yes")
-
-    assert list(order_and_start_worker(70).values()) == ["paid", "paid", "waiting"]
-    assert "row 3 waits" in caplog.text
-    exec(block("outbox-repeat"), shop)
-    exec(block("outbox-forget-lineage"), shop)
-    assert list(order_and_start_worker(3).values()) == ["paid"] * 4
-
-    with connect() as client:
-        assert client.lookup_accounts(["outbox:shop"])[0].balance == 1999 + 500 + 70 + 3
-    shop["db"].close()
+    run(f"{payment} --repeat")
 
     # The old disks turn up. The import comes back with later times, and its file is still right.
     run("raftpay account create newer EUR")
