@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from itertools import batched, chain
 from typing import Final
 
-from raftpay.ledger import Account, CreateTransferResult, Transaction, Transfer, TransferRecord
+from raftpay.ledger import Account, CreateTransferResult, Transaction, TransactionRecord, Transfer, TransferRecord
 from raftpay.ledger.events import leg_id
 from raftpay.ledger.flags import IMPORTED, PENDING, VOID
 
@@ -48,16 +48,25 @@ def retried_holds(events: Sequence[Account | Transfer | Transaction], numbers: b
 
 
 async def find_ended(
-    look_up: TransferLookup, holds: dict[int, list[str]], ends_s: float
+    look_up: TransferLookup, holds: dict[int, list[str]], ends_s: float, returned: object
 ) -> dict[int, CreateTransferResult]:
     """Return the refusal for each position whose holds have all ended without paying. Raises ClientError.
 
-    `holds` comes from `retried_holds`. `ends_s` is the call's deadline on the event loop's clock.
+    `holds` comes from `retried_holds`. `ends_s` is the call's deadline on the event loop's clock. `returned` is the
+    record that the node has returned with the result, if any (record_client.py). It saves the lookup.
     """
     clock = asyncio.get_running_loop().time
-    refusals = dict[str, CreateTransferResult]()
-    for ids in batched(chain.from_iterable(holds.values()), _IDS_PER_LOOKUP, strict=False):
-        for hold in await look_up(ids, deadline_s=max(ends_s - clock(), _LOOKUP_S_MIN)):
-            if hold is not None and not hold.captured and hold.pending_status in _RESULTS:
-                refusals[hold.id] = _RESULTS[hold.pending_status]
+    records: list[TransferRecord | None] = []
+    if isinstance(returned, TransferRecord):
+        records.append(returned)
+    elif isinstance(returned, TransactionRecord):
+        records += returned.legs
+    else:
+        for ids in batched(chain.from_iterable(holds.values()), _IDS_PER_LOOKUP, strict=False):
+            records += await look_up(ids, deadline_s=max(ends_s - clock(), _LOOKUP_S_MIN))
+    refusals = {
+        hold.id: _RESULTS[hold.pending_status]
+        for hold in records
+        if hold is not None and not hold.captured and hold.pending_status in _RESULTS
+    }
     return {position: refusals[ids[0]] for position, ids in holds.items() if all(id_ in refusals for id_ in ids)}
