@@ -52,9 +52,10 @@ def send(
 
 
 def _check(client: Client, events: Iterable[Event], stored: StoredTimes, warn: Callable[[str], None]) -> None:
-    # Grouping the events into chains is what checks those.
-    for _ in _chains(events):
-        pass
+    # Grouping the events into chains is what checks those, so this must go through all of them.
+    imported_count = sum(is_imported(event) for chain in _chains(events) for event in chain)
+    if not imported_count:
+        return
     try:
         check_import(client, events, stored, warn)
     except NotCommitted as error:

@@ -1,17 +1,19 @@
 """A dict in a temporary file, for a job that must remember something about each line of a file of any size."""
 
-import pickle
 from collections.abc import Iterator
 from typing import Any, Self
 lazy import sqlite3  # A Python may be built without it, and few commands need it.
+
+import msgspec
 
 from raftpay.errors import StorageError
 
 
 class DiskDict[Value]:
-    """Maps strings to values in the order of their insertion, and takes about 2 MB of memory. Use it in a `with` block.
+    """Maps strings to values of JSON in the order of their insertion, and takes about 2 MB of memory.
 
-    The file has no name, so it ends with the process. Any method raises StorageError if the file cannot be used.
+    Use it in a `with` block. The file has no name, so it ends with the process. Any method raises StorageError if the
+    file cannot be used.
     """
 
     def __init__(self) -> None:
@@ -32,7 +34,7 @@ class DiskDict[Value]:
 
     def try_add(self, key: str, value: Value) -> bool:
         """Add the item. Return False, and change nothing, if the key is there already."""
-        added = self._execute("INSERT OR IGNORE INTO items VALUES (?, ?)", key, pickle.dumps(value)).rowcount
+        added = self._execute("INSERT OR IGNORE INTO items VALUES (?, ?)", key, msgspec.json.encode(value)).rowcount
         self._count += added
         return bool(added)
 
@@ -45,7 +47,7 @@ class DiskDict[Value]:
     def _select(self, query: str, *parameters: str) -> Iterator[Any]:
         try:
             for (value,) in self._database.execute(query, parameters):
-                yield pickle.loads(value)  # noqa: S301 - only this object writes the file
+                yield msgspec.json.decode(value)
         except sqlite3.OperationalError as error:
             raise _file_error(error) from error
 

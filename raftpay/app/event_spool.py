@@ -1,4 +1,4 @@
-"""Checks the lines of `raftpay transaction load`, and keeps their events in a temporary file.
+"""Checks the lines of `raftpay transaction load`, and keeps them in a temporary file.
 
 The input is read only once, because it may be a pipe, or may change while its events are sent.
 """
@@ -21,7 +21,7 @@ LINE_LENGTH_MAX: Final = 8 * MESSAGE_BYTES_MAX
 class EventSpool:
     """The events of these lines, to be iterated any number of times. Raises ConfigError if a line is invalid."""
 
-    def __init__(self, lines: Iterable[str], store: DiskDict[Event]) -> None:
+    def __init__(self, lines: Iterable[str], store: DiskDict[str]) -> None:
         self._store = store
         for number, line in enumerate(lines, 1):
             try:
@@ -30,7 +30,7 @@ class EventSpool:
                 raise ConfigError(f"line {number}: {error}. Nothing was sent") from error
 
     def __iter__(self) -> Iterator[Event]:
-        return self._store.values()
+        return map(event_in, self._store.values())
 
     def __len__(self) -> int:
         return len(self._store)
@@ -44,7 +44,7 @@ class EventSpool:
         # An account and a payment may have the same id.
         kind = "account" if isinstance(event, Account) else "payment"
         # Refuse a repeated id here. The ledger would answer `exists`, as if the second line had been paid.
-        if not self._store.try_add(f"{kind} {event.id}", event):
+        if not self._store.try_add(f"{kind} {event.id}", line):
             raise ConfigError(f"an earlier line has the id {event.id!r} too")
 
 

@@ -56,7 +56,7 @@ def test_a_full_temporary_folder_is_named():
         store._execute("PRAGMA max_page_count = 4")
 
         with pytest.raises(StorageError, match=r"disk is full\. Set TMPDIR"):
-            store.try_add("key", bytes(100_000))
+            store.try_add("key", "x" * 100_000)
 
 
 @pytest.mark.medium
