@@ -127,7 +127,6 @@ def test_a_developer_follows_the_readme_the_tutorial_and_the_guides_in_one_folde
     terminal.type(block("ledger-hold"), block("ledger-forced"), block("ledger-freeze"))
     terminal.type(block("ledger-sums"), block("ledger-value-date"), block("ledger-close"))
 
-    terminal.run_program_with(block("outbox"))
     terminal.type(block("events-feed"))
     terminal.run_program_with(block("test-with-tokens"))
 

@@ -1,13 +1,12 @@
-"""A Django shop whose database always agrees with the ledger. docs/develop/events.md explains the idea.
+"""A Django shop whose database always agrees with the ledger. docs/develop/outbox.md explains the idea.
 
-It holds the price of an order, captures it with a fee, refunds it, and hears of expiries by webhook. Install Django,
+It holds the price of an order, captures it with a fee, refunds it, and hears when a hold expires. Install Django,
 and run this in its folder. `python manage.py test store` runs its tests against a ledger in memory.
 
-    raftpay up --nodes 1 --detach --webhook http://127.0.0.1:8000/raftpay
-    export WEBHOOK_SECRET=$(cat raftpay-data/webhook.secret)
+    raftpay up --nodes 1 --detach
     python manage.py migrate --run-syncdb
     python manage.py runserver &
-    python manage.py send_outbox &
+    python manage.py raftpay_outbox run &
     curl -d customer=ann -d cents=5000 http://127.0.0.1:8000/top-ups
     curl -d customer=ann -d cents=1999 http://127.0.0.1:8000/orders
     curl -X POST http://127.0.0.1:8000/orders/ID/ship

@@ -4,23 +4,27 @@ import os
 
 from django.core.management import call_command
 from django.core.wsgi import get_wsgi_application
-from django.db import connection
+from django.db import connection, transaction
 
-from raftpay import Client
+from raftpay import Account
 
 shop = get_wsgi_application()
 
-from store.ledger import send_pending  # noqa: E402  Django must be set up first
+from store.models import outbox  # noqa: E402  Django must be set up first
+
+from raftpay.outbox.django.models import EntryRow  # noqa: E402
 
 connection.settings_dict["OPTIONS"]["timeout"] = 60
 call_command("migrate", run_syncdb=True, verbosity=0)
+# The workers inherit an outbox whose clients are connected.
+with transaction.atomic():
+    entry = outbox.add("default", Account("shop:bank", "EUR"))
+assert outbox.wait(entry, 60).state == "done"
 connection.close()
-client = Client.from_env(deadline_s=60)
-# The workers inherit a client whose connection is lent.
-client.lookup_accounts(["shop:bank"])
 
 
 def application(environ, start_response):
     response = shop(environ, lambda status, headers: start_response(status, [*headers, ("Worker", str(os.getpid()))]))
-    send_pending(client)
+    for key in list(EntryRow.objects.filter(state="waiting").values_list("key", flat=True)):
+        outbox.flush(key, 60)
     return response

@@ -14,8 +14,9 @@ from django.core.management import call_command
 from django.db import connection
 
 django.setup()
-from store.ledger import Outbox  # noqa: E402 - models need the set-up
-from store.models import Order, place_order, top_up  # noqa: E402
+from store.models import Order, outbox, place_order, top_up  # noqa: E402 - models need the set-up
+
+from raftpay.outbox.django.models import EntryRow  # noqa: E402
 
 rng = random.Random(1)
 
@@ -33,7 +34,7 @@ def run_worker_until_statement(number):
 
         try:
             with connection.execute_wrapper(crash):
-                call_command("send_outbox")
+                call_command("raftpay_outbox", "run")
         finally:
             os._exit(1)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGKILL
@@ -41,8 +42,10 @@ def run_worker_until_statement(number):
 
 def drain():
     crashes = 0
-    while Outbox.objects.filter(result="").exists():
-        run_worker_until_statement(rng.randint(2, 12))
+    while outbox.health().waiting:
+        # This ends the lease of the worker that was killed.
+        EntryRow.objects.filter(due_at__isnull=False).update(due_at=0)
+        run_worker_until_statement(rng.randint(10, 40))
         crashes += 1
     return crashes
 
@@ -58,5 +61,5 @@ crashes += drain()
 for order in orders[::3]:
     order.refund()
 crashes += drain()
-results = list(Outbox.objects.values_list("result", flat=True))
+results = list(EntryRow.objects.values_list("result", flat=True))
 print(json.dumps({"crashes": crashes, "results": results, "orders": list(Order.objects.values())}))

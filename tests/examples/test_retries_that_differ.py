@@ -1,6 +1,5 @@
 """No example of the manual calls an order unpaid because its id already has a payment, or retries for ever."""
 
-from contextlib import closing
 
 import pytest
 
@@ -32,18 +31,3 @@ def test_pay_order_ends_if_the_ledger_is_restored_meanwhile():
 
         with pytest.raises(OutcomeUnknown, match="An earlier attempt got no answer and may have happened"):
             pay_order(Transfer("order", "shop", "till", 1))
-
-
-def test_the_outbox(raftpay_memory):
-    outbox = definitions(block("outbox"))
-    with closing(outbox["db"]) as db:
-        outbox["place_order"](1)
-        outbox["send_pending"](raftpay_memory)
-        raftpay_memory.create_accounts([Account("outbox:ann", "EUR"), Account("outbox:shop", "EUR")])
-        outbox["place_order"](2)
-        (id_,) = db.execute("SELECT id FROM orders WHERE state = 'waiting'").fetchone()
-        assert raftpay_memory.create_transfer(Transfer(id_, "outbox:ann", "outbox:shop", 2, reference="earlier"))
-
-        outbox["send_pending"](raftpay_memory)
-
-        assert db.execute("SELECT state FROM orders").fetchall() == [("declined",), ("review",)]

@@ -166,7 +166,9 @@ def is_drained(engine, client):
 def campaign(seconds, folder, guard=None):
     """Return what has happened, with the kills, and the faults. Each kind of victim is killed at least once."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload([Application.__module__, "psycopg", "asyncpg", "django.db.backends.postgresql.operations"])
+    context.set_forkserver_preload(
+        [Application.__module__, "psycopg", "asyncpg", "django.db.backends.postgresql.operations"]
+    )
     with contextlib.ExitStack() as stack:
         postgres = stack.enter_context(running_postgres())
         create_tables("blocking", url := new_database(postgres))

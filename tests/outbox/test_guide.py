@@ -73,6 +73,11 @@ def shell(script, folder):
     return text
 
 
+@pytest.mark.fast
+def test_the_readme_shows_the_lines_of_the_guide():
+    assert block("readme-outbox") == block("outbox-fastapi")
+
+
 def test_a_fastapi_project_pays(folder):
     (folder / "db.py").write_text(block("outbox-fastapi-db"))
     (folder / "main.py").write_text(block("outbox-fastapi"))

@@ -1,10 +1,11 @@
 """The shop's own logic: customers top up a wallet, and an order holds its price until it is shipped."""
 
 from django.db import models, transaction
-from django.dispatch import receiver
 
 from raftpay import Account, AccountFlag, Transaction, Transfer, new_id
-from store.ledger import answered, enqueue, event_received
+from raftpay.outbox.django import Outbox
+
+outbox = Outbox()
 
 HOLD_S = 7 * 86_400
 FEE_PERCENT = 3
@@ -50,43 +51,54 @@ class Order(models.Model):
         """Ask the ledger for the step if the order is in `state`, and return whether it was."""
         is_allowed = bool(Order.objects.filter(id=self.id, state=state).update(state=STEPS[step][0]))
         if is_allowed:
-            enqueue(request)
+            outbox.add("default", request, then=finish_step, data={"order": self.id, "step": step})
         return is_allowed
 
 
 @transaction.atomic
 def top_up(name, cents):
     customer, is_new = Customer.objects.get_or_create(name=name)
-    # The money must not overtake its accounts, if those have to wait for room under a quota.
-    chain = customer.wallet
+    requests = [Transfer(new_id(), "shop:bank", customer.wallet, cents)]
     if is_new:
-        for account in ("shop:bank", "shop:sales", "shop:fees"):
-            enqueue(Account(account, "EUR"), chain)  # From the second customer on, the ledger answers `exists`.
-        enqueue(Account(customer.wallet, "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS), chain)
-    enqueue(Transfer(new_id(), "shop:bank", customer.wallet, cents), chain)
+        # From the second customer on, the ledger answers `exists` for the shop's own accounts.
+        own = [Account(account, "EUR") for account in ("shop:bank", "shop:sales", "shop:fees")]
+        requests = [*own, Account(customer.wallet, "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS), *requests]
+    for request in requests:
+        # With one key, the money does not overtake its accounts, and no order overtakes the money.
+        outbox.add("default", request, key=customer.wallet)
     return customer
 
 
 @transaction.atomic
 def place_order(customer, cents):
     order = Order.objects.create(id=new_id(), customer=customer, cents=cents)
-    enqueue(Transfer.hold(f"{order.id}:hold", customer.wallet, "shop:sales", cents, timeout_s=HOLD_S), customer.wallet)
+    hold = Transfer.hold(f"{order.id}:hold", customer.wallet, "shop:sales", cents, timeout_s=HOLD_S)
+    outbox.add("default", hold, key=customer.wallet, then=finish_step, data={"order": order.id, "step": "hold"})
     return order
 
 
-@receiver(answered)
-def finish_step(request, outcome, **_):
-    order_id, step, *_ = f"{request.id}:".split(":")
-    if step in STEPS:
-        waiting, done, refused = STEPS[step]
-        if outcome.retry == "look_first":
-            refused = "review"  # The id already has a payment, so the step may be done.
-        Order.objects.filter(id=order_id, state=waiting).update(state=done if outcome else refused)
+@outbox.handler
+def finish_step(db, entry):
+    waiting, done, refused = STEPS[entry.data["step"]]
+    state = {"done": done, "declined": refused}.get(entry.state, "review")
+    Order.objects.filter(id=entry.data["order"], state=waiting).update(state=state)
 
 
-@receiver(event_received)
-def expire_order(event, **_):
-    if event.kind == "hold.expired":
-        order = Order.objects.filter(id=event.transfer.id.removesuffix(":hold"))
-        # The event can overtake the outcome of the hold, if the worker has crashed.
-        order.filter(state__in=["reserving", "reserved"]).update(state="expired")
+@outbox.on_lost
+def review_lost_step(db, entry):
+    if entry.data:
+        Order.objects.filter(id=entry.data["order"]).update(state="review")
+
+
+def order_of(event):
+    return Order.objects.filter(id=event.transfer.hold_id.removesuffix(":hold"))
+
+
+def reopen_order(db, event):
+    order_of(event).filter(state="expired").update(state="reserved")
+
+
+# With the wallet as its key, an expiry is handled after the outcome of its hold.
+@outbox.on_event("hold.expired", undo=reopen_order, key=lambda event: event.transfer.debit_account)
+def expire_order(db, event):
+    order_of(event).filter(state="reserved").update(state="expired")

@@ -1,12 +1,10 @@
 """Settings for trying the shop on your own machine. It has no logins, so do not serve it to others."""
 
-import os
-
 from django.core.management.utils import get_random_secret_key
 
 SECRET_KEY = get_random_secret_key()
 ALLOWED_HOSTS = ["127.0.0.1", "localhost"]
-INSTALLED_APPS = ["store"]
+INSTALLED_APPS = ["raftpay.outbox.django", "store"]
 ROOT_URLCONF = "store.urls"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 DATABASES = {
@@ -16,4 +14,4 @@ DATABASES = {
         "OPTIONS": {"transaction_mode": "IMMEDIATE"},
     }
 }
-WEBHOOK_SECRET = os.environ.get("WEBHOOK_SECRET", "")
+RAFTPAY_OUTBOX = "store.models.outbox"

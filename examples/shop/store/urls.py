@@ -6,7 +6,6 @@ from django.shortcuts import get_object_or_404
 from django.urls import path, re_path
 from django.views.decorators.http import require_POST
 
-from store import ledger
 from store.models import Customer, Order, place_order, top_up
 
 
@@ -48,5 +47,4 @@ urlpatterns = [
     path("orders", orders),
     path("orders/<order_id>", show),
     re_path(r"^orders/([^/]+)/(ship|cancel|refund)$", change),
-    path("raftpay", ledger.webhook),
 ]
