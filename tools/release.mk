@@ -94,7 +94,7 @@ check-deploy: .venv/installed ## Lint the files in deploy/
 lock: .venv .venv/dev ## Update the lock files in requirements/
 	$(LOCK) --extra dev --upgrade -o requirements/dev.lock
 	$(LOCK) --extra test --constraint requirements/dev.lock --no-annotate -o requirements/test.lock
-	$(LOCK) --constraint requirements/dev.lock --no-annotate -o requirements/run.lock
+	$(LOCK) --extra tracing --constraint requirements/dev.lock --no-annotate -o requirements/run.lock
 
 # The whole suite with the lowest and with the newest versions that pyproject.toml allows, in an environment of its own each.
 test-versions: .venv .venv/programs ## Test with the lowest and the newest dependencies
