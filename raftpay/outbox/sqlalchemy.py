@@ -34,7 +34,7 @@ def add_tables(metadata: MetaData) -> None:
         *required(BigInteger, "attempts", "added_at", "ledger_time"),
         *required(Boolean, "is_blocking", "is_missing"),
         *(Column(name, BigInteger) for name in ("due_at", "answered_at", "needs", "sequence")),
-        *(Column(name, Text) for name in ("lineage", "as_paid")),
+        *(Column(name, Text) for name in ("lineage", "as_paid", "traceparent")),
         index("due", "due_at", where="due_at IS NOT NULL"),
         index("key", "key", "number", where="answered_at IS NULL"),
         index("answered", "answered_at", where="answered_at IS NOT NULL"),

@@ -11,6 +11,7 @@ are hexadecimal text. `raftpay_outbox` has a row for each request, and for each 
 | is_blocking | Rows of this key may be parked, so whoever answers this row must wake the next one. |
 | answered_at | When the row stopped waiting. |
 | as_paid | The request with fixed amounts, if its own amounts came from a balance. |
+| traceparent | The span that added the request, as in the W3C header of that name. It is NULL if there was none. |
 | sequence | The event's place in the ledger's order. |
 | lineage | Set after a loss. Only what the ledger of this lineage says about the row may be recorded. |
 | is_missing | The ledger carried it out before a loss, and it has not been seen there since. |

@@ -10,7 +10,7 @@ class EntryRow(models.Model):
     attempts, added_at, ledger_time = (models.BigIntegerField() for _ in range(3))
     is_blocking, is_missing = (models.BooleanField() for _ in range(2))
     due_at, answered_at, needs, sequence = (models.BigIntegerField(null=True) for _ in range(4))
-    lineage, as_paid = (models.TextField(null=True) for _ in range(2))
+    lineage, as_paid, traceparent = (models.TextField(null=True) for _ in range(3))
 
     class Meta:
         db_table = "raftpay_outbox"

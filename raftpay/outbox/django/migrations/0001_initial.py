@@ -49,6 +49,7 @@ class Migration(migrations.Migration):
                 ("sequence", models.BigIntegerField(null=True)),
                 ("lineage", models.TextField(null=True)),
                 ("as_paid", models.TextField(null=True)),
+                ("traceparent", models.TextField(null=True)),
             ],
             options={
                 "db_table": "raftpay_outbox",
