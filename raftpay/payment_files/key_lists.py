@@ -8,7 +8,7 @@ claims nothing about the others. And a whole list may have been renumbered, if i
 from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator, Collection, Iterator, Sequence
 from hashlib import blake2b
-from itertools import batched, takewhile
+from itertools import batched
 from typing import Final, cast
 
 from raftpay.errors import ConfigError
@@ -43,12 +43,11 @@ class KeyList:
 
     async def check_whole(self, content: str, files: Sequence[TransferRecord]) -> None:
         """Raise ConfigError if this file, whose digest is `content`, lacks paid keys of a related one of `files`."""
-        # A file that is resumed has been compared with the files before it.
-        others = list(takewhile(lambda file: file.reference != f"{content} {self.digest}", reversed(files)))
-        is_resumed = len(others) < len(files)
+        is_resumed = any(file.reference == f"{content} {self.digest}" for file in files)
         if len(files) > is_resumed:
             await self._check_not_renumbered()
-        others = [file for file in others if not file.reference.endswith(self.digest)]
+        # A resumed file is compared again, because an earlier one may have been retried since.
+        others = [file for file in reversed(files) if not file.reference.endswith(self.digest)]
         own = set(_cut(self._hashes, KEY_HASH_BYTES)) if others else set()
         for file in others:
             theirs = await self._keys_of(file)
@@ -79,8 +78,8 @@ class KeyList:
         if lines := [line for line, row in unpaid if not displaced.isdisjoint(_traits(row))]:
             raise ConfigError(
                 f"{self._options.path}, line {abridged(lines)}: this was paid under a key that another line has now, "
-                "so the lines may have been renumbered. Nothing was sent. Give each paid line the key, accounts and "
-                "amount with which it was paid, and each new line an unused key"
+                "so the lines may have been renumbered. Nothing was sent. Give each earlier line its old key, and each "
+                "new line an unused one. A paid line must have the accounts and amount with which it was paid"
             )
 
     async def repeats(self, file: TransferRecord) -> bool:

@@ -137,6 +137,16 @@ def test_a_renumbered_list_is_refused(office, first, later):
     assert office.node.created == paid
 
 
+def test_a_refused_line_that_two_files_give_different_keys_is_not_retried_from_both(office):
+    first, later = BOB + "1,poor,ann,5,EUR,Wage\n", BOB + "2,poor,ann,5,EUR,Wage\n"
+    assert [pay(office, "first", first, *KEYED), pay(office, "later", later, *LATER)] == [1, 1]
+    office.fund()
+
+    assert pay(office, "first", first, *LATER, "--retry-refused") == 0
+    assert pay(office, "later", later, *LATER, "--retry-refused") == 2
+    assert office.has("ann") == [5]
+
+
 def test_a_corrected_line_and_a_second_payment_to_somebody_else_are_no_renumbering(office):
     pay(office, "wages", numbered("firm,ann,1", "firm,bob,2"), *KEYED)
 

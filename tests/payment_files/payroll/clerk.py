@@ -322,6 +322,8 @@ class Clerk:
         is_fixed = any(
             before in (Belief.REFUSED, Belief.UNSURE) and not debt.trouble for debt, before in refused.items()
         )
+        # A new line may have got the number of one that was refused.
+        is_fixed |= self._way is Way.ROW_NUMBER and "id_already_failed" in result.rejected.values()
         if options.get("is_retry") or not (has_funds and is_fixed):
             return None
         if self._way is Way.ROW_NUMBER or all(debt.run == options.get("run", "") for debt in refused):
