@@ -7,18 +7,20 @@ claims nothing about the others. And a whole list may have been renumbered, if i
 
 from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from functools import cached_property
 from hashlib import blake2b
 from itertools import batched
 from typing import Final, cast
 
 from raftpay.errors import ConfigError
 from raftpay.ledger import Transfer, TransferRecord
+from raftpay.payment_files.first_build import content_of
 from raftpay.payment_files.ids import KEY_HASH_BYTES, KeyedIds
 from raftpay.payment_files.lines import abridged
 from raftpay.payment_files.options import PayOptions
 from raftpay.payment_files.register import ITEMS_PER_REQUEST, FileRegister, register_record
 from raftpay.payment_files.spool import CheckedBatches
-from raftpay.payment_files.submitter import is_same_payment, lookup_payments
+from raftpay.payment_files.submitter import lookup_payments
 
 # In Base64, the hashes of eight keys fit into a record's reference.
 _PIECE_BYTES: Final = 8 * KEY_HASH_BYTES
@@ -82,12 +84,12 @@ class KeyList:
                 "new line an unused one. A paid line must have the accounts and amount with which it was paid"
             )
 
-    async def repeats(self, file: TransferRecord) -> bool:
-        """Return whether this file has just the keys of the run's `file`, and each paid line as it was paid."""
-        if await self._keys_of(file) != set(_cut(self._hashes, KEY_HASH_BYTES)):
-            return False
-        paid_rows = ((row, paid) async for _, row, paid in self._rows() if paid)
-        return all([is_same_payment(paid, row) and paid.reference == row.reference async for row, paid in paid_rows])
+    @cached_property
+    def payments_digest(self) -> str:
+        """A digest of the valid lines' ids and payments, whatever their order. Ledgers store it."""
+        payments = (payment for batch in self._checked for payment in cast("list[Transfer]", batch.events))
+        hashes = (blake2b(payment.id.encode() + content_of(payment), digest_size=16) for payment in payments)
+        return f"{sum(int.from_bytes(each.digest()) for each in hashes):x}"
 
     async def _rows(self) -> AsyncIterator[tuple[int, Transfer, TransferRecord | None]]:
         """Yield each valid line's number and transfer, and the payment that the run has made for its key."""

@@ -10,7 +10,7 @@ the metadata has the names of the file and the run:
     name:RUN:key             -> KEY             the key with which the run began, or "" for none
     name:RUN:begun           -> "raftpay run"   by which the latest runs are found
     ids:CONTENT:runs:1, 2 …  -> ORIGIN          each way in which these bytes got ids: RUN, or the column of their ids
-    ids:RUN:files:1, 2 …     -> CONTENT KEYS    each file of the run, and the digest of its keys
+    ids:RUN:files:1, 2 …     -> CONTENT KEYS    each file of the run, and digests of its keys and (metadata) payments
     ids:KEYS:keys:1, 2 …     -> BASE64          the hashes of those keys, see key_lists.py
     ids:HASH:SPELLING                           a file has had ids with such zeros, see leading_zeros.py
     done:HASH                                   every line is paid; the hash is of CONTENT and ORIGIN

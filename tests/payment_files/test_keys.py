@@ -177,7 +177,7 @@ def test_a_job_that_exports_the_same_payments_again_repeats_its_command(office):
     assert job(0, owed, BOB) == 1
     office.fund()
 
-    for other_month in ([owed, BOB.replace("200", "201")], [owed, BOB.replace("Wage", "May")], [owed, BOB, CHO]):
+    for other_month in ([owed.replace(",5,", ",6,"), BOB], [owed, BOB.replace("Wage", "May")], [owed, BOB, CHO]):
         assert (job(1, *other_month), "leave out --new" in office.said) == (2, True)
     assert [job(2, BOB, owed), job(3, owed, BOB)] == [0, 6]
     assert office.has("ann", "bob") == [5, 200]

@@ -12,6 +12,7 @@ from enum import Enum, auto
 from itertools import count
 
 from raftpay.payment_files import Layout
+from raftpay.payment_files.ids import KeyedIds, next_id
 from tests.payment_files.payroll.bank import MINUTE_NS, Process, run_pay
 from tests.payment_files.payroll.firm import Belief, period
 
@@ -163,9 +164,12 @@ class Clerk:
         bank.now_ns += 5 * MINUTE_NS
         path = self._folder / sheet.name
         path.write_text(self._text(sheet))
-        process = Process(
-            bank, lambda transfer: self._firm.record_payment(transfer, sheet.debts, sheet.numbers), kill, pace
-        )
+
+        def record(transfer):
+            number = _number_of(transfer, sheet, options["run"]) if self._way is Way.ROW_NUMBER else 0
+            self._firm.record_payment(transfer, sheet.debts, number)
+
+        process = Process(bank, record, kill, pace)
         layout = Layout(key=self._way.value) if options.get("is_new") else Layout()
         result = await run_pay(process, path, batch=len(sheet.rows) // 3 + 1, layout=layout, **options)
         said = result if result is None or isinstance(result, str) else (result.summary.created, result.rejected)
@@ -329,6 +333,14 @@ class Clerk:
         if self._way is Way.ROW_NUMBER or all(debt.run == options.get("run", "") for debt in refused):
             return {"is_retry": True}
         return await self._regroup(sheet, options, kill)
+
+
+def _number_of(transfer, sheet, run):
+    """Return the number of the row for which a payment was made, perhaps by a retry."""
+    numbers = {KeyedIds(run).id_of([str(number)]): number for number in sheet.numbers}
+    while transfer.id not in numbers:
+        numbers = {next_id(id_): number for id_, number in numbers.items()}
+    return numbers[transfer.id]
 
 
 def _extra_run(debt):

@@ -181,8 +181,8 @@ class Firm:
         for debt in self.debts:
             debt.trouble = None
 
-    def record_payment(self, transfer, debts, numbers):
-        """Count a payment that the ledger has made for a file with these debts, in the rows with these numbers."""
+    def record_payment(self, transfer, debts, number):
+        """Count a payment that the ledger has made for a file with these debts, in the row with this number."""
         group = int(re.match(r"emp(\d+)", transfer.credit_account)[1]), transfer.reference.removesuffix(REWORDED)
         self._paid[group] += 1
         # An excess counts at once, since a later month's debt could hide it.
@@ -191,7 +191,7 @@ class Firm:
         if unpaid := [debt for debt in debts if debt.group == group and not debt.paid_as]:
             debt = min(unpaid, key=lambda debt: debt.cents != transfer.amount)
             debt.paid_as = Row(transfer.credit_account, transfer.amount, transfer.reference)
-            debt.paid_number = numbers[debts.index(debt)]
+            debt.paid_number = number
 
     def judge(self):
         owed = Counter(debt.group for debt in self.debts)
