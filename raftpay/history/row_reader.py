@@ -322,7 +322,7 @@ class RowReader:
                 row = LedgerRow(*cells)
                 # The target's id costs another read, maybe in a missing segment. Only a listed transfer shows it.
                 flags = cells[_FLAGS]
-                if flags & TARGETED and not with_balances and walk.is_wanted(row, flags):
+                if flags & TARGETED and query.with_targets and walk.is_wanted(row, flags):
                     row = replace(row, target_id=self._id_of(lookup, row.link))
             except WouldWaitError as error:
                 misses.add(error)

@@ -12,6 +12,8 @@ from raftpay.ledger.records import (
     AccountQuery,
     AccountRecord,
     AccountsQuery,
+    ActivityLine,
+    ActivityQuery,
     BalanceRecord,
     Change,
     ChangePage,

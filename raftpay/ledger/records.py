@@ -10,7 +10,7 @@ from typing import Final, Generic, Literal, TypeVar
 from msgspec import Struct
 from msgspec.structs import astuple, force_setattr
 
-from raftpay.ledger.flags import LIMITS_CREDITS, LIMITS_DEBITS, PENDING, POST, VOID
+from raftpay.ledger.flags import LIMITS_CREDITS, LIMITS_DEBITS, PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.internal_accounts import are_internal
 from raftpay.ledger.types import TIME_MAX, Condition, Id, QueryTime
 
@@ -21,6 +21,8 @@ Direction = Literal["", "debit", "credit"]
 AccountStatus = Literal["open", "frozen", "closed"]
 # The state of a hold. A transfer that is not a hold has "".
 PendingStatus = Literal["", "pending", "posted", "voided", "expired"]
+
+ActivityKind = Literal["payment", "hold", "capture", "refund"]
 
 Item = TypeVar("Item")
 
@@ -116,7 +118,8 @@ class TransferRecord(Struct, frozen=True, gc=False):
     hold_total: for an ADJUST and for the row that continues a hold, the hold's new total of captured and reserved
     money. Otherwise it is 0.
 
-    Only lookups by id and `open_holds` fill in the following fields. Elsewhere they are None, and `==` ignores them.
+    Lookups by id fill in the following fields. `open_holds` and `account_activity` do so for holds. Elsewhere they are
+    None, and `==` ignores them.
     captured, remaining: what a hold's posts have moved, and what the hold still reserves. `amount` keeps its original
     value.
     expires_at: when a hold expires, in nanoseconds since the epoch. 0 means never.
@@ -204,6 +207,66 @@ class BalanceRecord(Struct, frozen=True, gc=False):
     def balance(self) -> int:
         """Return posted credits minus posted debits."""
         return self.credits_posted - self.debits_posted
+
+
+# This is an array, so that a page of lines is hardly longer than a page of transfers.
+class ActivityLine(Struct, frozen=True, gc=False, array_like=True):
+    """One line of an account's activity: a transfer that moved money, or a hold in its present state.
+
+    A hold has one line, at the time when it was placed. Adjustments, a void or its expiry change only that line. Each
+    capture moves money, and so has a line of its own.
+
+    amount: negative if the account is debited. For a hold it is the total after any adjustments, so add up `change`.
+    debits_pending, debits_posted, credits_pending, credits_posted: the account's balances right after the transfer.
+    """
+
+    transfer: TransferRecord
+    amount: int
+    is_debit: bool
+    debits_pending: int
+    debits_posted: int
+    credits_pending: int
+    credits_posted: int
+
+    @property
+    def kind(self) -> ActivityKind:
+        """Return "payment", "hold", "capture" or "refund"."""
+        flags = self.transfer.flags
+        if flags & PENDING:
+            return "hold"
+        if flags & POST:
+            return "capture"
+        return "refund" if flags & REVERSAL else "payment"
+
+    @property
+    def change(self) -> int:
+        """Return what the line did to the balance: `amount`, or 0 for a hold."""
+        return 0 if self.transfer.flags & PENDING else self.amount
+
+    @property
+    def balance(self) -> int:
+        """Return posted credits minus posted debits, right after the transfer."""
+        return self.credits_posted - self.debits_posted
+
+    @property
+    def counterparty(self) -> str:
+        """Return the id of the other account."""
+        return self.transfer.credit_account if self.is_debit else self.transfer.debit_account
+
+    @property
+    def transaction_id(self) -> str:
+        """Return the id of the transaction that the transfer is a leg of, or ""."""
+        return self.transfer.transaction_id
+
+    @property
+    def state(self) -> PendingStatus:
+        """Return a hold's present state: "pending", "posted", "voided" or "expired". Any other line has ""."""
+        return self.transfer.pending_status
+
+    @property
+    def held(self) -> int:
+        """Return what a hold still reserves, without a sign. Any other line has 0."""
+        return self.transfer.remaining or 0
 
 
 class TransactionRecord(Struct, frozen=True):
@@ -362,6 +425,17 @@ class AccountQuery(Struct, frozen=True, forbid_unknown_fields=True):
     limit: int = 100
     newest_first: bool = False
     cursor: str = ""
+
+
+class ActivityQuery(AccountQuery, frozen=True):
+    """Asks for the activity of one account, newest first by default. The other fields are those of AccountQuery.
+
+    limit: also counts the transfers that only void, adjust or continue a hold, so a page may have fewer lines.
+    holds_only: selects the holds, whatever their state. `open_holds` finds those that are open without a search.
+    """
+
+    newest_first: bool = True
+    holds_only: bool = False
 
 
 # Default values are not encoded, which keeps a query short, and lets a later release add a field.

@@ -108,6 +108,10 @@ class RowQuery(Struct, frozen=True, gc=False):
     value_key: ValueKey | None = None
     # Selects the rows that post, void or reverse the row with this number.
     target: int | None = None
+    # In a query about one account, this selects the first row of each hold.
+    holds_only: bool = False
+    # Whether a query about one account needs the `target_id` of its rows, which may take another read for each.
+    with_targets: bool = True
 
     @property
     def is_keyed(self) -> bool:
@@ -250,8 +254,8 @@ class SealedHistory(Protocol):
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
         """Return the account's rows that match the query, scanning at most `looked_at_max` of them.
 
-        If `looked_at_max` or the query's limit is 0, the caller needs only `next_row`. With `with_balances`, the rows
-        have no `target_id`.
+        If `looked_at_max` or the query's limit is 0, the caller needs only `next_row`. Without `with_targets`, the
+        rows have no `target_id`.
         """
 
     def last_account_rows(self, accounts: Sequence[int], *, last: int, time: int) -> Slices[list[AccountRow | None]]:

@@ -79,6 +79,7 @@ class SideBySide:
             time_from=dice.choice((0, dice.choice(times))),
             time_to=dice.choice((2**63 - 1, dice.choice(times))),
             with_balances=True,
+            with_targets=False,
         )
 
 

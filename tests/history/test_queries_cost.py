@@ -9,6 +9,7 @@ from raftpay.history.queries import SealedFiles
 from raftpay.ledger import (
     Account,
     AccountQuery,
+    ActivityQuery,
     BalancesQuery,
     Command,
     CreateAccounts,
@@ -21,7 +22,7 @@ from raftpay.ledger import (
     TransferQuery,
     ValueQuery,
 )
-from raftpay.ledger.flags import PENDING, POST
+from raftpay.ledger.flags import ADJUST, PENDING, POST, VOID
 from raftpay.ledger.reports import PART_WORK_MAX
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
@@ -41,6 +42,7 @@ QUERIES = {
     "its newest": (4, lambda it: it.account_balances(AccountQuery("quiet", newest_first=True)).items),
     "an unused account": (0, lambda it: it.account_transfers(AccountQuery("unused")).items),
     "a period": (8, lambda it: it.account_transfers(AccountQuery("busy", **PERIOD)).items),
+    "activity": (4, lambda it: run_slices(it.queries.account_activity(ActivityQuery("quiet"))).items),
     "a past balance": (1, lambda it: [it.balance_at("busy", 9 * STEP).transfer_id]),
     "a quiet balance": (1, lambda it: [it.balance_at("quiet", it.time).transfer_id]),
     "a transfer": (1, lambda it: it.lookup_transfers(["9-a"])),
@@ -89,13 +91,13 @@ def grow(ledger, archive, segments):
             run(index.work())
 
 
-def reads_of(ledger, archive, monkeypatch):
+def reads_of(ledger, archive, monkeypatch, queries=QUERIES):
     """For each query, with every file closed and no page in memory."""
     found, reads = {}, []
     file = type(archive.disk.open(archive.files[0].name))
     with monkeypatch.context() as patch:
         patch.setattr(file, "pread", lambda *given, pread=file.pread: reads.append(1) or pread(*given))
-        for name, (count, ask) in QUERIES.items():
+        for name, (count, ask) in queries.items():
             archive.close()
             archive.read_cache._pages.clear()
             reads.clear()
@@ -118,3 +120,44 @@ def test_every_query_reads_about_as_much_of_3000_segments_as_of_30(monkeypatch):
     # The one open hold is in memory.
     assert (young.pop("open holds"), old.pop("open holds")) == (0, 0)
     assert [(name, young[name], old[name]) for name in old if not 0 < old[name] <= 3 * young[name]] == []
+
+
+def use_card(ledger, archive, days):
+    """Each day has a payment, and holds that are captured, adjusted and voided, left to expire, and captured later."""
+    for day in range(archive.segments, days):
+        holds = [Transfer(f"{name}{day}", "card", "shop", 5, flags=PENDING) for name in ("taken", "dropped", "slow")]
+        events = [
+            Transfer(f"paid{day}", "card", "shop", 1),
+            *holds,
+            Transfer(f"late{day}", "card", "shop", 5, flags=PENDING, timeout_s=1),
+            Transfer(f"take{day}", "", "", 4, flags=POST, target_id=f"taken{day}"),
+            Transfer(f"raise{day}", "", "", 9, flags=ADJUST, target_id=f"dropped{day}"),
+            Transfer(f"drop{day}", "", "", None, flags=VOID, target_id=f"dropped{day}"),
+            Transfer(f"settle{day}", "", "", None, flags=POST, target_id=f"slow{day - 1}"),
+        ]
+        accounts = CreateAccounts([Account("card", "EUR"), Account("shop", "EUR")])
+        ledger.apply(Command(day * STEP + 1, [accounts, CreateTransfers(events)]))
+        run(archive.seal(ledger.segments()[0].rows()))
+        ledger.drop_before(day + 1)
+    for index in archive.indexes:
+        while index.has_work:
+            run(index.work())
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("days", [10, 200])
+def test_a_page_of_activity_takes_at_most_a_quarter_more_reads_than_a_page_of_transfers(days, monkeypatch):
+    archive = Archive.open(SimDisk(), "pay-1", PLAIN)
+    archive.read_cache.filter_bytes_max = 0
+    ledger = Ledger(SealedFiles(archive), sizes=SIZES)
+    use_card(ledger, archive, days)
+
+    for page in ({"newest_first": True}, {"newest_first": False}, {"newest_first": True, "time_to": 7 * STEP}):
+        transfers, activity = AccountQuery("card", limit=25, **page), ActivityQuery("card", limit=25, **page)
+        queries = {
+            "transfers": (1, lambda it, query=transfers: [it.account_transfers(query).items]),
+            "activity": (1, lambda it, query=activity: [run_slices(it.queries.account_activity(query)).items]),
+        }
+        reads = reads_of(ledger, archive, monkeypatch, queries)
+
+        assert 0 < reads["activity"] <= 1.25 * reads["transfers"], page

@@ -8,7 +8,7 @@ from operator import eq
 
 from msgspec.structs import astuple, replace
 
-from raftpay.ledger.flags import EXPIRY, NOTE, POST, TARGETED, VOID
+from raftpay.ledger.flags import EXPIRY, NOTE, PENDING, POST, SUCCESSOR, TARGETED, VOID
 from raftpay.ledger.row import LedgerRow, balance_change
 from raftpay.ledger.sealed_history import (
     MOVES,
@@ -152,7 +152,7 @@ class SealedInMemory:
             looked_at += 1
             side = {"debit": row.ledger_row.debit, "credit": row.ledger_row.credit}.get(query.direction, account)
             if side == account and self._is_wanted(row.ledger_row, query):
-                rows.append(without_target(row) if query.with_balances else row)
+                rows.append(row if query.with_targets else without_target(row))
         rest = walk[looked_at:]
         balances = [row.balances for row in rows if query.with_balances]
         return AccountRows(
@@ -177,6 +177,7 @@ class SealedInMemory:
             and (query.metadata is None or query.metadata in json.loads(ledger_row.metadata or "{}").items())
             and (query.value_key is None or query.value_key.matches(ledger_row))
             and (query.target is None or (ledger_row.flags & TARGETED and ledger_row.link == query.target))
+            and (not query.holds_only or ledger_row.flags & SUCCESSOR == PENDING)
             and query.code in (None, ledger_row.code)
             and query.reference in (None, ledger_row.reference)
             and query.currency in (None, self.account_currencies[ledger_row.debit])

@@ -12,6 +12,7 @@ from raftpay import (
     AccountFlag,
     AccountQuery,
     AccountsQuery,
+    ActivityQuery,
     BalancesQuery,
     Client,
     Condition,
@@ -205,6 +206,9 @@ class RandomArguments:
         direction = self.some(0.3, direction=self.rng.choice(["debit", "credit", "in"]))
         return AccountQuery(self.account_id(), **self.span(), **direction)
 
+    def activity_query(self) -> ActivityQuery:
+        return ActivityQuery(self.account_id(), **self.span(), **self.some(0.3, holds_only=True))
+
     def transfer_query(self) -> TransferQuery:
         return TransferQuery(**self.span(), **self.some(0.3, reference="r1", currency="EUR", metadata=self.metadata()))
 
@@ -296,6 +300,8 @@ METHODS: dict[str, tuple[int, Callable[[RandomArguments], Arguments]]] = {
     "lookup_refusals": (1, _query(lambda d: d.many(d.old_id))),
     "audit_subjects": (1, _query(lambda d: d.many(d.old_id))),
     "related_transfers": (2, _query(RandomArguments.old_id)),
+    "account_activity": (2, _query(RandomArguments.activity_query)),
+    "iter_account_activity": (1, _query(RandomArguments.activity_query)),
     "account_transfers": (2, _query(RandomArguments.account_query)),
     "iter_account_transfers": (1, _query(RandomArguments.account_query)),
     "account_balances": (2, _query(RandomArguments.account_query)),

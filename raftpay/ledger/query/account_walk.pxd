@@ -3,7 +3,7 @@ from raftpay.ledger.row_cells cimport RowCells
 from raftpay.ledger.tables.row_store cimport RowStore
 from raftpay.native cimport cells
 
-cdef long EXPIRY, NOTE
+cdef long EXPIRY, NOTE, PENDING, SUCCESSOR
 cdef object AccountRows, bisect_left, replace
 
 @cython.final
@@ -12,6 +12,7 @@ cdef class AccountWalk:
     # A client may send any integers as the code and the times.
     cdef object _code, _time_from, _time_to
     cdef str _direction
+    cdef bint _holds_only
     cdef long _room, _looked_at, _looked_at_max
     cdef list _rows, balances
     cdef bint is_full(self) noexcept

@@ -8,7 +8,7 @@ from bisect import bisect_left
 
 from msgspec.structs import replace
 
-from raftpay.ledger.flags import EXPIRY, NOTE
+from raftpay.ledger.flags import EXPIRY, NOTE, PENDING, SUCCESSOR
 from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.sealed_history import AccountRows, Balances, RowQuery, SealedHistory
 from raftpay.ledger.slices import Slices
@@ -24,6 +24,7 @@ class AccountWalk:
         self.account = account
         self._code = query.code
         self._direction = query.direction
+        self._holds_only = query.holds_only
         self._time_from = query.time_from
         self._time_to = query.time_to
         self._room = query.limit
@@ -39,6 +40,8 @@ class AccountWalk:
     def is_wanted(self, row: LedgerRow, flags: int) -> bool:
         """Return whether the row matches. `flags` are the row's, which the caller has at hand."""
         if flags & (EXPIRY | NOTE) or not self._time_from <= row.timestamp <= self._time_to:
+            return False
+        if self._holds_only and flags & SUCCESSOR != PENDING:
             return False
         if self._code is not None and self._code != row.code:
             return False

@@ -11,7 +11,7 @@ an account's id to the account's number, and a cursor for accounts has such a nu
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, get_args
+from typing import Final, get_args
 
 from msgspec.structs import replace
 
@@ -22,6 +22,7 @@ from raftpay.ledger.flags import NOTE
 from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
 from raftpay.ledger.query.account_listing import AccountLister
 from raftpay.ledger.query.account_walk import account_rows
+from raftpay.ledger.query.activity import activity_lines, has_line
 from raftpay.ledger.query.history import RowHistory
 from raftpay.ledger.query.id_order import IdOrder
 from raftpay.ledger.query.receipts import stored_receipts
@@ -44,6 +45,8 @@ from raftpay.ledger.records import (
     AccountRecord,
     AccountsQuery,
     AccountStatus,
+    ActivityLine,
+    ActivityQuery,
     BalanceRecord,
     CurrencyTotals,
     Direction,
@@ -58,7 +61,7 @@ from raftpay.ledger.reports import PART_WORK_MAX, BalancesQuery, ValueQuery
 from raftpay.ledger.results import Receipt, Refusal
 from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.rules.permissions import prefix_of
-from raftpay.ledger.sealed_history import BalancedRow, Balances, RowQuery
+from raftpay.ledger.sealed_history import AccountRows, BalancedRow, Balances, RowQuery
 from raftpay.ledger.slices import Answer, LongWork, Slices
 from raftpay.ledger.system_rows import hold_id, is_successor, note_details
 from raftpay.ledger.tables.account_details import Details
@@ -79,7 +82,7 @@ _PROBED_ROWS: Final = 16
 
 _CURSOR: Final = re.compile(r"([athp])([on])([0-9]{1,19})")
 _DIRECTIONS: Final = get_args(Direction)
-# The first letter of a cursor. _HISTORY is for the transfers or the balances of one account.
+# The first letter of a cursor. _HISTORY is for the transfers, balances or activity of one account.
 _ACCOUNTS = "a"
 _TRANSFERS = "t"
 _HISTORY = "h"
@@ -111,6 +114,10 @@ def write_cursor(kind: str, row: int | None, *, newest_first: bool) -> str:
 def _order(*, newest_first: bool) -> str:
     """Return the second letter of a cursor: "n" for newest first, or "o" for oldest first."""
     return "n" if newest_first else "o"
+
+
+def _cursor_after(found: AccountRows, query: AccountQuery) -> str:
+    return write_cursor(_HISTORY, found.next_row, newest_first=query.newest_first)
 
 
 def _resumed(span: tuple[int, int], cursor: int | None, *, newest_first: bool) -> tuple[int, int]:
@@ -348,10 +355,29 @@ class Queries:
         return taken | (yield from self.failed_among([id_ for id_ in ids if id_ not in taken]))
 
     def account_transfers(self, query: AccountQuery) -> Slices[Page[TransferRecord]]:
-        return self._account_page(query, with_balances=False)
+        found = yield from self._account_rows(query)
+        return Page((yield from self._records(found.rows)), _cursor_after(found, query))
 
     def account_balances(self, query: AccountQuery) -> Slices[Page[BalanceRecord]]:
-        return self._account_page(query, with_balances=True)
+        found = yield from self._account_rows(query, with_balances=True, with_targets=False)
+        return Page([*map(_balance, found.rows, found.balances)], _cursor_after(found, query))
+
+    def account_activity(self, query: ActivityQuery) -> Slices[Page[ActivityLine]]:
+        """Return a page of an account's activity. It covers the same rows as the page of its transfers."""
+        looked_at = 0
+        while True:
+            found = yield from self._account_rows(query, with_balances=True, holds_only=query.holds_only)
+            cursor = _cursor_after(found, query)
+            looked_at += found.looked_at
+            # Go on if no row has a line. Otherwise the limit 1 would give nothing after a void.
+            if not cursor or looked_at >= ACCOUNT_ITEMS_PER_PAGE_MAX or any(map(has_line, found.rows)):
+                break
+            query = replace(query, cursor=cursor)
+            yield
+        if not found.rows:
+            return Page([], cursor)
+        accounts = self._tables.accounts
+        return Page((yield from activity_lines(accounts, self._status, accounts.rows[query.account_id], found)), cursor)
 
     def balance_at(self, account_id: str, time: int) -> Slices[BalanceRecord | None]:
         """Return the balances that the account had at `time`, or None if the account did not exist then."""
@@ -490,8 +516,10 @@ class Queries:
             yield LongWork("trial balance")
         return (yield from trial_balance(self._tables.accounts, self._tables.transfers))
 
-    def _account_page(self, query: AccountQuery, *, with_balances: bool) -> Slices[Page[Any]]:  # Any: either record.
-        """Return a page of an account's transfers, or of its balances after each."""
+    def _account_rows(
+        self, query: AccountQuery, *, with_balances: bool = False, with_targets: bool = True, holds_only: bool = False
+    ) -> Slices[AccountRows]:
+        """Return the rows for a page of an account's history. The options are those of RowQuery."""
         check_limit(query.limit)
         if query.direction not in _DIRECTIONS:
             raise ValueError(f"direction: found {query.direction!r}, expected 'debit', 'credit' or '' for both")
@@ -500,7 +528,7 @@ class Queries:
         tables = self._tables
         account = tables.accounts.rows.get(query.account_id)
         if account is None:
-            return Page([])
+            return AccountRows([], [], 0, None)
         first = tables.transfers.first_number
         last = len(tables.transfers)
         if query.time_from > 0:
@@ -519,12 +547,10 @@ class Queries:
             time_from=query.time_from,
             time_to=query.time_to,
             with_balances=with_balances,
+            with_targets=with_targets,
+            holds_only=holds_only,
         )
-        found = yield from account_rows(tables, self._sealed, account, wanted, ACCOUNT_ROWS_PER_PAGE_MAX)
-        items = (
-            [*map(_balance, found.rows, found.balances)] if with_balances else (yield from self._records(found.rows))
-        )
-        return Page(items, write_cursor(_HISTORY, found.next_row, newest_first=newest_first))
+        return (yield from account_rows(tables, self._sealed, account, wanted, ACCOUNT_ROWS_PER_PAGE_MAX))
 
     def _row_after(self, account: int, time: int) -> Slices[int]:
         """Return 1 + the row number of the account's last transfer row at or before `time`."""

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from raftpay.ledger.flags import PENDING
+from raftpay.ledger.flags import CONTINUING, PENDING
 from raftpay.ledger.query.history import RowHistory
 from raftpay.ledger.records import PendingStatus, TransferRecord
 from raftpay.ledger.reports import RELATED_MAX
@@ -31,18 +31,23 @@ from raftpay.ledger.tables.ledger_tables import LedgerTables
 
 
 class HoldState(NamedTuple):
-    """The current state of a hold: its status, the captured and the still reserved amount, and its deadline."""
+    """The current state of a hold: its status, the captured and the still reserved amount, and its deadline.
+
+    `total` is the amount for which it was placed, or to which it was last adjusted.
+    """
 
     pending_status: PendingStatus
     captured: int
     remaining: int
     expires_at: int
+    total: int
 
     @classmethod
     def of(cls, newest: LedgerRow, status: int = PENDING_OPEN, posted: int = 0) -> "HoldState":
         """Derive a hold's state from its newest row. `posted` is the amount that its final post moved, if any."""
         remaining = newest.amount if status == PENDING_OPEN else 0
-        return cls(STATUS_NAMES[status], captured_before(newest) + posted, remaining, expiry_of(newest))
+        earlier = captured_before(newest)
+        return cls(STATUS_NAMES[status], earlier + posted, remaining, expiry_of(newest), earlier + newest.amount)
 
     @classmethod
     def ended(cls, newest: LedgerRow, ending: TargetTotals) -> "HoldState":
@@ -51,7 +56,7 @@ class HoldState(NamedTuple):
         return cls.of(newest, status, ending.amount if status == POSTED else 0)
 
     def applied_to(self, record: TransferRecord) -> TransferRecord:
-        status, captured, remaining, expires_at = self
+        status, captured, remaining, expires_at, _ = self
         return replace(record, pending_status=status, captured=captured, remaining=remaining, expires_at=expires_at)
 
 
@@ -89,12 +94,19 @@ class TransferStatusReader:
         # The `link` of a hold's row is its slot in the table of holds. A status is None if it has left memory, which
         # means that the hold has ended.
         statuses = {row.row: status_of(row.link) for row in newest.values()}
-        # Add the newest rows that are only on disk. Those holds have ended, so `endings` has a row for each of them.
-        newest |= yield from self._history.last_successors(holds)
         # The row that ended a hold is needed if the status is unknown, or for the amount that was posted.
         endings = yield from self._history.endings(
-            {row.row for row in newest.values() if statuses.get(row.row) in (None, POSTED)}
+            {row for row, status in statuses.items() if status in (None, POSTED)}
         )
+
+        def may_go_on(row: LedgerRow) -> bool:
+            ending = endings.get(row.row)
+            return bool(ending.flags & CONTINUING) if ending else statuses[row.row] == VOIDED
+
+        # Add the newest rows that are only on disk. Those holds have ended, so `endings` has a row for each of them.
+        if on_disk := (yield from self._history.last_successors([*filter(may_go_on, newest.values())])):
+            newest |= on_disk
+            endings |= yield from self._history.endings({row.row for row in on_disk.values()})
         states = {}
         for id_, row in newest.items():
             if ending := endings.get(row.row):

@@ -148,6 +148,9 @@ QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any 
     Operations.account_balances: LedgerQuery(
         lambda ledger, _, params: ledger.queries.account_balances(params.query), _QUERIED_ACCOUNT, _page_rows
     ),
+    Operations.account_activity: LedgerQuery(
+        lambda ledger, _, params: ledger.queries.account_activity(params.query), _QUERIED_ACCOUNT, _page_rows
+    ),
     Operations.balance_at: LedgerQuery(
         lambda ledger, _, params: ledger.queries.balance_at(params.account_id, params.time), NAMED_ACCOUNT, lambda _: 1
     ),
