@@ -448,6 +448,17 @@ def test_the_new_nodes_know_what_may_be_missing(tmp_path, forked_from, to_index,
     assert may_be_standby(disk) is False
 
 
+def test_a_recovery_from_older_copies_remembers_that_the_backup_was_ignored(tmp_path):
+    plan = make_plan([write_disk(tmp_path / "n1", "111|11")], SIZES)
+
+    epoch = recover(tmp_path, replace(plan, is_rolled_back=True), is_backup_ahead=True)
+
+    assert (read_restore_point(RealDisk(tmp_path / "new/n1")), epoch.chosen_point) == (
+        "--rolled-back",
+        "--ignore-backup",
+    )
+
+
 def test_readers_rewind_to_the_start_if_the_upgrade_that_ordered_the_events_is_in_doubt(node, tmp_path):
     of_version_3 = REGULAR + bytes([3]) + msgpack.encode(Command(1, [ACCOUNTS]))
     node.journal.committed_index = node.raft.commit(of_version_3)
