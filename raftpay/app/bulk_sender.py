@@ -17,8 +17,11 @@ from raftpay.app.disk_dict import DiskDict
 from raftpay.app.import_checks import StoredTimes, check_import, is_imported
 from raftpay.app.requests import Event, TransactionSettlement
 from raftpay.client import Client, Outcome, TransactionOutcome
+from raftpay.client.ended_holds import hold_ids, voided_ids
+from raftpay.client.outcomes import EndedHold
+from raftpay.client.transactions import EndedHolds
 from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
-from raftpay.ledger import BATCH_EVENTS_MAX, Account, Result, Transaction, Transfer
+from raftpay.ledger import BATCH_EVENTS_MAX, Account, CreateTransferResult, Result, Transaction, Transfer
 from raftpay.ledger.flags import LINKED
 
 # The most events in a batch, unless one linked chain is longer. Each batch gets its own timeout.
@@ -37,12 +40,21 @@ def send(
     events fail a check of import_checks.py. What is only suspicious is passed to `warn`.
     """
     assert not isinstance(events, Iterator)
-    with DiskDict[int]() as account_times, DiskDict[int]() as transfer_times:
+    with DiskDict[int]() as account_times, DiskDict[int]() as transfer_times, DiskDict[str]() as voided:
         stored = StoredTimes(account_times, transfer_times)
-        _check(client, events, stored, warn)
+        has_imports = False
+        # Grouping the events into chains is what checks those, so this must go through all of them.
+        for chain in _chains(events):
+            for event in chain:
+                has_imports |= is_imported(event)
+                for id_ in _voided_ids(event):
+                    voided.try_add(id_, id_)
+        if has_imports:
+            _check_import(client, events, stored, warn)
         for batch in batches(events):
             if not is_imported(batch[0]):
-                yield from zip(batch, _create(client, batch), strict=True)
+                for event, outcome in zip(batch, _create(client, batch), strict=True):
+                    yield event, outcome if outcome.is_ok else _excuse_voided_hold(event, outcome, voided)
                 continue
             known_ids = {event.id for event in batch if is_imported(event) and stored.of(event) is not None}
             for part, outcomes in _import(client, batch, known_ids):
@@ -51,11 +63,21 @@ def send(
                     return
 
 
-def _check(client: Client, events: Iterable[Event], stored: StoredTimes, warn: Callable[[str], None]) -> None:
-    # Grouping the events into chains is what checks those, so this must go through all of them.
-    imported_count = sum(is_imported(event) for chain in _chains(events) for event in chain)
-    if not imported_count:
-        return
+def _voided_ids(event: Event) -> list[str]:
+    if isinstance(event, TransactionSettlement):
+        return [event.voids] if event.voids else []
+    return [] if isinstance(event, Account) else voided_ids(event)
+
+
+def _excuse_voided_hold(event: Event, outcome: Outcome[Result], voided: DiskDict[str]) -> Outcome[Result]:
+    """Give a retried hold `exists` again if the list itself voids it. The client sees that only within one batch."""
+    if not isinstance(event, Transfer | Transaction) or not isinstance(outcome, EndedHold | EndedHolds):
+        return outcome
+    is_voided = any(map(voided.get, [event.id, *hold_ids(event)]))
+    return Outcome(CreateTransferResult.EXISTS, outcome.timestamp) if is_voided else outcome
+
+
+def _check_import(client: Client, events: Iterable[Event], stored: StoredTimes, warn: Callable[[str], None]) -> None:
     try:
         check_import(client, events, stored, warn)
     except NotCommitted as error:

@@ -9,23 +9,31 @@ that the same call voids.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from itertools import batched, chain
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from itertools import chain
 from typing import Final
 
-from raftpay.ledger import Account, CreateTransferResult, Transaction, TransactionRecord, Transfer, TransferRecord
+from raftpay.errors import Rejected
+from raftpay.ledger import (
+    QUERY_LIMIT_MAX,
+    Account,
+    CreateTransferResult,
+    Transaction,
+    TransactionRecord,
+    Transfer,
+    TransferRecord,
+)
 from raftpay.ledger.events import leg_id
 from raftpay.ledger.flags import IMPORTED, PENDING, VOID
 
 type TransferLookup = Callable[..., Awaitable[list[TransferRecord | None]]]
 
+_CREATED: Final = int(CreateTransferResult.CREATED)
 _EXISTS: Final = int(CreateTransferResult.EXISTS)
 _RESULTS: Final = {
     "expired": CreateTransferResult.PENDING_TRANSFER_EXPIRED,
     "voided": CreateTransferResult.PENDING_TRANSFER_ALREADY_VOIDED,
 }
-# This many records fit into a reply, even with the most metadata.
-_IDS_PER_LOOKUP: Final = 256
 # Each lookup gets at least this much time, even if the write has used up the deadline.
 _LOOKUP_S_MIN: Final = 0.001
 
@@ -35,16 +43,31 @@ def retried_holds(events: Sequence[Account | Transfer | Transaction], numbers: b
     if _EXISTS not in numbers:
         return {}
     holds: dict[int, list[str]] = {}
-    voided_ids = set[str]()
+    voided = set[str]()
     for position, (event, number) in enumerate(zip(events, numbers, strict=True)):
-        if number != _EXISTS or isinstance(event, Account):
+        if number not in (_CREATED, _EXISTS) or isinstance(event, Account):
             continue
-        legs = event.legs if isinstance(event, Transaction) else [event]
-        if legs and all(leg.flags & (PENDING | IMPORTED) == PENDING for leg in legs):
-            holds[position] = [str(leg.id or leg_id(event.id, index)) for index, leg in enumerate(legs)]
-        else:
-            voided_ids.update(str(leg.target_id) for leg in legs if leg.flags & VOID)
-    return {position: ids for position, ids in holds.items() if voided_ids.isdisjoint(ids)}
+        if not (ids := hold_ids(event)):
+            voided.update(voided_ids(event))
+        elif number == _EXISTS:
+            holds[position] = ids
+    return {position: ids for position, ids in holds.items() if voided.isdisjoint([str(events[position].id), *ids])}
+
+
+def hold_ids(event: Transfer | Transaction) -> list[str]:
+    """Return the ids of the event's holds if it does nothing but place holds, and otherwise []."""
+    legs = event.legs if isinstance(event, Transaction) else [event]
+    if all(leg.flags & (PENDING | IMPORTED) == PENDING for leg in legs):
+        return [str(leg.id or leg_id(event.id, index)) for index, leg in enumerate(legs)]
+    return []
+
+
+def voided_ids(event: Transfer | Transaction) -> list[str]:
+    """Return the ids of the holds that the event voids, or that of the transaction that it reverses."""
+    if isinstance(event, Transaction) and event.reverses:
+        return [str(event.reverses)]
+    legs = event.legs if isinstance(event, Transaction) else [event]
+    return [str(leg.target_id) for leg in legs if leg.flags & VOID]
 
 
 async def find_ended(
@@ -55,18 +78,35 @@ async def find_ended(
     `holds` comes from `retried_holds`. `ends_s` is the call's deadline on the event loop's clock. `returned` is the
     record that the node has returned with the result, if any (record_client.py). It saves the lookup.
     """
-    clock = asyncio.get_running_loop().time
-    records: list[TransferRecord | None] = []
     if isinstance(returned, TransferRecord):
-        records.append(returned)
+        refusals = _refusals_of([returned])
     elif isinstance(returned, TransactionRecord):
-        records += returned.legs
+        refusals = _refusals_of(returned.legs)
     else:
-        for ids in batched(chain.from_iterable(holds.values()), _IDS_PER_LOOKUP, strict=False):
-            records += await look_up(ids, deadline_s=max(ends_s - clock(), _LOOKUP_S_MIN))
-    refusals = {
+        refusals = await _look_up_refusals(look_up, list(chain.from_iterable(holds.values())), ends_s)
+    return {position: refusals[ids[0]] for position, ids in holds.items() if all(id_ in refusals for id_ in ids)}
+
+
+async def _look_up_refusals(look_up: TransferLookup, ids: list[str], ends_s: float) -> dict[str, CreateTransferResult]:
+    """Look the holds up in as few round trips as their sizes allow, because they share the deadline of the write."""
+    clock = asyncio.get_running_loop().time
+    refusals: dict[str, CreateTransferResult] = {}
+    start, count = 0, QUERY_LIMIT_MAX
+    while part := ids[start : start + count]:
+        try:
+            refusals |= _refusals_of(await look_up(part, deadline_s=max(ends_s - clock(), _LOOKUP_S_MIN)))
+        except Rejected as error:
+            if error.code != "limit" or len(part) == 1:
+                raise
+            count = len(part) // 2  # The records do not fit into one reply.
+        else:
+            start += len(part)
+    return refusals
+
+
+def _refusals_of(holds: Iterable[TransferRecord | None]) -> dict[str, CreateTransferResult]:
+    return {
         hold.id: _RESULTS[hold.pending_status]
-        for hold in records
+        for hold in holds
         if hold is not None and not hold.captured and hold.pending_status in _RESULTS
     }
-    return {position: refusals[ids[0]] for position, ids in holds.items() if all(id_ in refusals for id_ in ids)}

@@ -104,3 +104,30 @@ def test_a_retry_succeeds_if_its_caller_expects_no_reservation(client, call):
     assert call("create_transfers", undone)
     assert call("create_transaction", with_fee)
     assert call("create_transfer", imported)
+
+
+def test_a_hold_keeps_exists_if_the_retry_of_its_list_is_the_first_to_void_it(raftpay_memory):
+    hold = Transfer.hold("hold", "a", "b", 1, timeout_s=0)
+    assert raftpay_memory.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
+    assert raftpay_memory.create_transfer(hold)
+
+    outcomes = raftpay_memory.create_transfers([hold, Transfer.void("void", "hold")])
+
+    assert [outcome.result.wire_name for outcome in outcomes] == ["exists", "created"]
+
+
+@pytest.mark.parametrize(("value_length", "lookups_max"), [(1, 1), (255, 4)])
+def test_a_retried_list_of_holds_takes_few_lookups_however_large_its_records(raftpay_memory, value_length, lookups_max):
+    metadata = {f"key{number}": "x" * value_length for number in range(16)}
+    holds = [Transfer.hold(f"h{number}", "a", "b", 1, timeout_s=0, metadata=metadata) for number in range(2100)]
+    assert raftpay_memory.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
+    assert raftpay_memory.create_transfers(holds)
+    assert raftpay_memory.create_transfer(Transfer.void("void", "h2099"))
+    creation, lookups = raftpay_memory._client.transfer_creation, []
+    look_up = creation._look_up_holds
+    creation._look_up_holds = lambda ids, **options: lookups.append(ids) or look_up(ids, **options)
+
+    outcomes = raftpay_memory.create_transfers(holds)
+
+    assert [position for position, _ in outcomes.refused()] == [2099]
+    assert len(lookups) <= lookups_max
