@@ -20,6 +20,7 @@ class ExitCode(IntEnum):
     DONE_BEFORE = 6
     NOT_WRITTEN = 7
     INCOMPLETE = 8
+    NOT_ACCEPTED = 9
     INTERRUPTED = 130
 
 
@@ -33,6 +34,7 @@ MEANINGS: dict[ExitCode, str] = {
     ExitCode.DONE_BEFORE: "already done; nothing changed",
     ExitCode.NOT_WRITTEN: "nothing changed, and the output could not be written: run it again",
     ExitCode.INCOMPLETE: "the output may miss recent transfers or include uncommitted ones; stderr says why",
+    ExitCode.NOT_ACCEPTED: "not accepted, but it may be paid: correct the cause, and run it again with the same ids",
     ExitCode.INTERRUPTED: "interrupted; the command may have taken effect",
 }
 
@@ -47,10 +49,15 @@ class Done:
     code: ExitCode
 
 
+class NotAccepted(Rejected):
+    """The rejection of a payment that an earlier run may have made. A script must not mistake it for a decline."""
+
+
 # The exit code for each class of error; the first match wins. Any other raftpay error gives NODE_FAILED.
 _OF_ERROR: tuple[tuple[type[RaftpayError], ExitCode], ...] = (
     (ConfigError, ExitCode.USAGE),
     (QueryError, ExitCode.USAGE),
+    (NotAccepted, ExitCode.NOT_ACCEPTED),
     (Rejected, ExitCode.REFUSED),
     (NotCommitted, ExitCode.NOT_COMMITTED),
     (OutcomeUnknown, ExitCode.OUTCOME_UNKNOWN),

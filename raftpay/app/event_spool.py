@@ -1,4 +1,4 @@
-"""Checks the lines of `raftpay transaction load`, and keeps them in a temporary file.
+"""Checks the lines of `raftpay transaction load`, and keeps their events in a temporary file.
 
 The input is read only once, because it may be a pipe, or may change while its events are sent.
 """
@@ -6,7 +6,9 @@ The input is read only once, because it may be a pipe, or may change while its e
 from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, get_args
+
+import msgspec
 
 from raftpay.app.disk_dict import DiskDict
 from raftpay.app.json_lines import Event, event_in
@@ -16,12 +18,16 @@ from raftpay.wire.rpc import MESSAGE_BYTES_MAX
 
 # JSON takes more room than a request does, so this is enough for the largest event that a node accepts.
 LINE_LENGTH_MAX: Final = 8 * MESSAGE_BYTES_MAX
+_KINDS: Final = get_args(Event)
+
+# An event's position in _KINDS, and its fields. Converting these back is many times faster than parsing its line.
+type StoredEvent = tuple[int, object]
 
 
 class EventSpool:
     """The events of these lines, to be iterated any number of times. Raises ConfigError if a line is invalid."""
 
-    def __init__(self, lines: Iterable[str], store: DiskDict[str]) -> None:
+    def __init__(self, lines: Iterable[str], store: DiskDict[StoredEvent]) -> None:
         self._store = store
         for number, line in enumerate(lines, 1):
             try:
@@ -30,7 +36,7 @@ class EventSpool:
                 raise ConfigError(f"line {number}: {error}. Nothing was sent") from error
 
     def __iter__(self) -> Iterator[Event]:
-        return map(event_in, self._store.values())
+        return (msgspec.convert(fields, _KINDS[kind]) for kind, fields in self._store.values())
 
     def __len__(self) -> int:
         return len(self._store)
@@ -44,7 +50,7 @@ class EventSpool:
         # An account and a payment may have the same id.
         kind = "account" if isinstance(event, Account) else "payment"
         # Refuse a repeated id here. The ledger would answer `exists`, as if the second line had been paid.
-        if not self._store.try_add(f"{kind} {event.id}", line):
+        if not self._store.try_add(f"{kind} {event.id}", (_KINDS.index(type(event)), event)):
             raise ConfigError(f"an earlier line has the id {event.id!r} too")
 
 

@@ -42,6 +42,46 @@ def test_the_events_stay_as_they_were_read_when_the_file_changes(tmp_path):
         assert [[event.id for event in events] for _ in range(2)] == [["b", "b", "a"]] * 2
 
 
+def test_each_line_is_parsed_once_and_keeps_all_its_fields(monkeypatch):
+    leg = {"debit_account": "a", "credit_account": "b", "amount_minor": 2**64, "flags": ["pending"], "timeout_s": 5}
+    condition = {"account_id": "a", "balance_min_minor": -1, "with_holds": True}
+    dated = {"value_date": "2025-01-31", "metadata": {"name": "Müller"}}
+    lines = [
+        account("a"),
+        account("b", overdraft_limit_minor=0, reference="\n", flags=["imported"], timestamp=NOON),
+        transfer("t", amount_minor=None, code=-1, **dated),
+        json.dumps({"transaction": {"id": "x", "legs": [leg], "conditions": [condition], **dated}}),
+        json.dumps({"transaction": {"id": "y", "posts": "x", "forced": True, **dated}}),
+    ]
+    expected = list(map(event_spool.event_in, lines))
+
+    with DiskDict() as store:
+        events = EventSpool(lines, store)
+        monkeypatch.delattr(event_spool, "event_in")
+
+        assert list(events) == expected
+
+
+@pytest.mark.parametrize(
+    ("is_voided_by_file", "result"), [(True, "exists"), (False, "pending_transfer_already_voided")]
+)
+@pytest.mark.parametrize("void_id", ["hold", "order", "order/0"])
+def test_a_file_that_voids_its_own_hold_can_be_loaded_again(raftpay_memory, void_id, is_voided_by_file, result):
+    leg = {"debit_account": "bank", "credit_account": "ann", "amount_minor": 1, "flags": ["pending"]}
+    hold = {"transfer": {"id": "hold", **leg}} if void_id == "hold" else {"transaction": {"id": "order", "legs": [leg]}}
+    void = {"transfer": {"id": "end", "target_id": void_id, "flags": ["void_pending"]}}
+    if void_id == "order":
+        void = {"transaction": {"id": "end", "voids": void_id}}
+    # The account between them puts the hold and its void into different calls.
+    lines = [account("bank"), account("ann"), json.dumps(hold), account("ben"), json.dumps(void)]
+    events = list(map(event_spool.event_in, lines))
+    assert all(outcome for _, outcome in send(raftpay_memory, events, warn=print))
+
+    again = send(raftpay_memory, events if is_voided_by_file else events[:-1], warn=print)
+
+    assert [outcome.result.wire_name for _, outcome in again][2] == result
+
+
 def test_a_file_without_line_breaks_is_refused_before_it_is_read_whole(tmp_path, monkeypatch):
     monkeypatch.setattr(event_spool, "LINE_LENGTH_MAX", 1000)
     file = tmp_path / "in.json"

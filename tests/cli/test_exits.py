@@ -91,7 +91,8 @@ def test_a_request_that_will_never_be_accepted_is_not_to_be_retried(words: list[
     with ScriptedNode(lambda _: Fate.INVALID) as node:
         failed = CliRunner().invoke(root, ["--address", node.address, *words])
 
-    assert failed.exit_code == ExitCode.REFUSED, failed.output
+    # A script takes the code 1 for a decline, and may pay in another way.
+    assert failed.exit_code == ExitCode.NOT_ACCEPTED, failed.output
     assert "an earlier one may" in failed.stderr
     assert "Running it again will not help until you correct that" in failed.stderr
 

@@ -68,7 +68,7 @@ async def test_access_is_given_used_revoked_and_on_record(in_process_nodes, tmp_
         assert "the token is unknown, or was revoked" in late.stderr
         assert {result.exit_code for result in (refused, again, oneself, unknown)} == {ExitCode.REFUSED}
         # It may have been sent under this id while the token was valid, or by somebody who may.
-        assert late.exit_code == named.exit_code == ExitCode.REFUSED
+        assert late.exit_code == named.exit_code == ExitCode.NOT_ACCEPTED
         assert "an earlier one may have" in late.stderr
         assert [post.exit_code for post in posts] == [ExitCode.OK] * 2
         assert "operator would lock itself out" in oneself.stderr
