@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftpay import AsyncClient, ClientError, Transfer
+from raftpay import AccountsQuery, AsyncClient, ClientError, Rejected, Transfer
 from raftpay.backup.worker import StoreWorker
 from raftpay.failover.standby import StandbyFollower
 from raftpay.server.load.payment_priority import PaymentPriority
@@ -14,6 +14,7 @@ from raftpay.server.load.query_scheduler import QueryScheduler
 from raftpay.server.process import _stop_at_once
 from raftpay.server.rpc.rpc_calls import RpcCall
 from raftpay.storage.background import StepThread
+from tests.server.cluster import STEADY
 from tests.server.fake_connections import Collected, RunningNode
 from tests.waiting import until
 
@@ -42,6 +43,17 @@ async def test_no_query_is_answered_after_one_has_run_out_of_memory(error, stops
 
     assert failing.is_refused
     assert (node.failure.done(), following.is_refused) == (stops, stops)
+
+
+async def test_a_large_query_stops_one_node_and_is_not_taken_to_the_others(run_cluster, monkeypatch):
+    async with run_cluster(STEADY) as cluster:
+        await cluster.leader()
+        monkeypatch.setattr("raftpay.server.queries.query_replies.list_accounts", run_out_of_memory)
+        async with AsyncClient(cluster.config.client_addresses, deadline_s=5) as client:
+            with pytest.raises(Rejected, match="ran out of memory"):
+                await client.list_accounts(AccountsQuery(limit=8000))
+
+        assert sum(node.raft.failure.done() for node in cluster.nodes.values()) == 1
 
 
 async def test_the_check_of_a_write_stops_the_node(run_cluster, monkeypatch):

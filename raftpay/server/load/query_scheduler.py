@@ -27,7 +27,7 @@ from raftpay.errors import HistoryMissingError, StorageError
 from raftpay.ledger.slices import DiskJob, LongWork, PageWait, RunJob
 from raftpay.log import log_line
 from raftpay.server.load.payment_priority import SLICE_S, PaymentPriority
-from raftpay.server.rpc.calls import QUERY_LACKS_HISTORY, UNAVAILABLE, Call, CallerConnection
+from raftpay.server.rpc.calls import QUERY_LACKS_HISTORY, TOO_LARGE, UNAVAILABLE, Call, CallerConnection
 from raftpay.wire.fair_share import FairShare
 
 logger = logging.getLogger("raftpay.node")
@@ -330,8 +330,11 @@ class QueryScheduler:
         try:
             return next(query.steps, _DONE)
         except MemoryError as error:
+            if query.is_heavy and query.call.is_open:
+                # The other nodes have the same ledger, so a client that asked them next could stop them all.
+                query.call.refuse(TOO_LARGE, f"{self._name} ran out of memory for this query, and stops: ask for less")
             self._node.fail(error)
-            return self._run_step(query)  # This refuses the query.
+            return self._run_step(query)  # This refuses any other query.
         except Exception as error:  # noqa: BLE001  an error must fail only this query
             self._fail_query(query.call, error)
             return _DONE

@@ -130,6 +130,8 @@ class Admission:
         except HistoryMissingError as error:
             write.call.refuse(WRITE_LACKS_HISTORY, f"{error}. Nothing was written: send it again, with the same ids")
         except MemoryError:
+            if write.call.is_open:
+                write.call.refuse(UNAVAILABLE, "nothing was written, because this node has run out of memory")
             raise  # The scheduler stops the node.
         except Exception as error:
             logger.error("a write could not be checked", exc_info=error)
