@@ -438,6 +438,17 @@ def test_the_installer_renews_certificates_and_nothing_else(processes, tmp_path)
     assert (root / "var/lib/raftpay/cluster.toml").read_text() == "edited"
 
 
+def test_the_installer_quotes_its_own_path_in_its_advice(processes, tmp_path):
+    folder = tmp_path / "ann's $pay"
+    init(folder, *NAMED)
+    install(folder / "n1", tmp_path / "root")
+    (tmp_path / "root/var/lib/raftpay/tls/nodes-ca.crt").write_text("an earlier one")
+
+    advice = install(folder / "n1", tmp_path / "root").stderr.partition("run: ")[2]
+
+    assert shlex.split(advice) == ["sudo", "sh", str(folder / "n1/install.sh"), "--renew"]
+
+
 def test_the_installer_renews_no_certificate_whose_ca_is_not_installed_yet(processes, tmp_path):
     init(tmp_path / "pay", *NAMED)
     host, root = tmp_path / "pay/n1", tmp_path / "root"

@@ -25,6 +25,11 @@ warn() {
     printf 'Warning: %s\n' "$1" >&2
 }
 
+# Prints a value as one word of a shell, for a command that the user is to run.
+quote() {
+    printf "'%s'" "$(printf '%s\n' "$1" | sed "s/'/'\\\\''/g")"
+}
+
 # Runs a command that changes the machine itself.
 system() {
     [ -n "$root" ] || "$@"
@@ -55,7 +60,8 @@ put() {
         fi
         cmp -s "$file" "$target" && continue
         case $file in
-            */*.crt | */*.key) advice="To install renewed certificates, run: sudo sh '$here/install.sh' --renew" ;;
+            */*.crt | */*.key)
+                advice="To install renewed certificates, run: sudo sh $(quote "$here/install.sh") --renew" ;;
             *) advice="Copy the right one over the other, and run this again" ;;
         esac
         fail "$target differs from $here/$file. $advice"
@@ -159,7 +165,7 @@ Run make dist on this processor type. If this host has an earlier release, follo
 check_backup_folder() {
     [ -f backup-folder ] || return 0
     backup=$(cat backup-folder)
-    quoted="'$(sed "s/'/'\\\\''/g" backup-folder)'"
+    quoted=$(quote "$backup")
     if [ ! -d "$root$backup" ]; then
         # The unit lets the node write only to folders that exist at its start.
         warn "the backup's folder is missing. Mount its volume, then run:
