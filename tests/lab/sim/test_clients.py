@@ -92,6 +92,7 @@ def test_payers_send_every_kind_of_query() -> None:
         "units",
         "balance_with_currency",  # Only gateways send it, and its balances are those of `balance_at`.
         "clock",  # Its answer does not follow from the log, so the history cannot check it.
+        "lineage",  # Nor does this one, which tells of recoveries.
         "changes",
         "packed_changes",
         "lookup_transactions",
