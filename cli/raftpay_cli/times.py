@@ -6,7 +6,7 @@ from typing import Final
 
 import click
 
-from raftpay.app.periods import Finality, Period, clamp_time
+from raftpay.client.periods import Finality, Period, clamp_time
 from raftpay.errors import Rejected
 from raftpay.ledger import PeriodLock
 from raftpay.ledger.types import TIME_MAX

@@ -8,8 +8,10 @@ from raftpay.client.async_client import AsyncClient, CallOptions, ReadOptions
 from raftpay.client.datetimes import to_datetime, to_nanoseconds
 from raftpay.client.ids import new_id
 from raftpay.client.outcomes import Outcome, Outcomes
+from raftpay.client.period_sums import PeriodSheet, PeriodTotals
 from raftpay.client.request_json import from_json, to_json
 from raftpay.client.result_json import to_jsonable
+from raftpay.client.statement import AccountStatement, StatementLine
 from raftpay.client.sync_client import Client
 from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown, Rejected

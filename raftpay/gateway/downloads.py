@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import AsyncGenerator
 from typing import Final
 
-from raftpay.app.periods import Finality
+from raftpay.client.periods import Finality
 from raftpay.errors import ClientError, ConfigError, QueryError
 from raftpay.gateway.connection import ReplyStream
 from raftpay.gateway.problems import problem

@@ -58,8 +58,12 @@ class SearchParams(PageParams, frozen=True):
 def require_record[Record](records: list[Record | None], what: str, id_: str) -> Record:
     """Return the only record of a single-id lookup, or raise a 404 problem if it does not exist."""
     if records[0] is None:
-        raise problem("not_found", f"there is no {what} {id_!r}, or your token may not see it")
+        raise not_found(what, id_)
     return records[0]
+
+
+def not_found(what: str, id_: str) -> ProblemError:
+    return problem("not_found", f"there is no {what} {id_!r}, or your token may not see it")
 
 
 async def read_back[Record: view_cache.AnyRecord](

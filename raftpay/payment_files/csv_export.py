@@ -8,8 +8,9 @@ from typing import Final
 import msgspec
 
 from raftpay import money
-from raftpay.app.periods import Period
-from raftpay.app.statement import StatementLine
+from raftpay.client.period_sums import PeriodTotals
+from raftpay.client.periods import Period
+from raftpay.client.statement import StatementLine
 from raftpay.ledger import GroupTotals
 from raftpay.payment_files.csv_writer import CsvWriter
 from raftpay.payment_files.iso20022.values import END_TO_END_ID, time_text
@@ -23,6 +24,10 @@ _LINE_COLUMNS: Final = (
 SUMS: Final = ("balance", "debits_posted", "credits_posted", "debits_pending", "credits_pending")
 GROUP_COLUMNS: Final = ("group", "currency", "accounts", *SUMS)
 _sums_of: Final = attrgetter(*SUMS)
+# The columns of a report of totals for a period.
+PERIOD_SUMS: Final = ("opening", "debits", "credits", "closing")
+PERIOD_COLUMNS: Final = ("group", "currency", "accounts", *PERIOD_SUMS)
+_period_sums_of: Final = attrgetter(*PERIOD_SUMS)
 
 
 def line_columns(period: Period) -> tuple[str, ...]:
@@ -50,8 +55,9 @@ def line_cells(line: StatementLine, period: Period, decimals: int) -> tuple[obje
 
 
 def group_cells(line: GroupTotals, decimals: int) -> tuple[str, ...]:
-    """Return the totals of one group of accounts as cells, in the order of GROUP_COLUMNS."""
-    figures = [money.format(figure, line.currency, exponent=decimals) for figure in _sums_of(line)]
+    """Return the totals of one group of accounts as cells, in the order of GROUP_COLUMNS or PERIOD_COLUMNS."""
+    sums = _period_sums_of(line) if isinstance(line, PeriodTotals) else _sums_of(line)
+    figures = [money.format(figure, line.currency, exponent=decimals) for figure in sums]
     return line.group, line.currency, str(line.accounts), *figures
 
 

@@ -14,7 +14,7 @@ from raftpay.admin.discovery import reachable_addresses, survey_cluster
 from raftpay.admin.node_rebuild import put_aside
 from raftpay.config import load
 from raftpay.errors import ConfigError
-from raftpay.ledger import AccountRecord, BalanceRecord, Page
+from raftpay.ledger import AccountRecord, ActivityLine, Page, TransferRecord
 from raftpay.protocol import MemberInfo, MemberList
 from raftpay.server.node import Node
 from raftpay_cli.exits import ExitCode
@@ -176,8 +176,21 @@ class LaggingNode(OneNode):
         self.asked.append(method)
         if method == "lookup_accounts":
             return [AccountRecord("alice", "EUR", 0, "", 0, 0, "open", 1, 0, 0, 0, 500)]
-        if method == "account_balances":
-            return Page([BalanceRecord(2, 0, 0, 0, 500, "wages")])
+        if method == "account_activity":
+            wages = TransferRecord("wages", "bank", "alice", 500, "EUR", 0, "", 0, "", 0, 2, "")
+            return Page(
+                [
+                    ActivityLine(
+                        wages,
+                        500,
+                        is_debit=False,
+                        debits_pending=0,
+                        debits_posted=0,
+                        credits_pending=0,
+                        credits_posted=500,
+                    )
+                ]
+            )
         return [None]
 
 
@@ -188,7 +201,5 @@ def test_a_local_command_asks_one_node_only_that_with_the_newest_ledger() -> Non
         done = CliRunner().invoke(root, [*words, "--local", "history", "alice"])
 
     assert done.exit_code == ExitCode.OK, done.stderr
-    assert [node.asked for node in nodes] == [[], ["lookup_accounts", "account_balances", "lookup_transfers"], []]
-    # Only what has no transfer has expired.
+    assert [node.asked for node in nodes] == [[], ["lookup_accounts", "account_activity"], []]
     assert "wages" in done.stdout
-    assert "expired" not in done.stdout

@@ -8,8 +8,8 @@ import pytest
 
 from raftpay import Account, AsyncClient, BalancesQuery, PeriodLock, Transfer, TransferFlag, ValueQuery
 from raftpay.app.bulk_sender import send
-from raftpay.app.periods import Period
-from raftpay.app.statement import Statement
+from raftpay.client.periods import Period
+from raftpay.client.statement import Statement
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT, RUNS_ACCOUNT
 from raftpay.payment_files.iso20022.camt import camt_head
 from raftpay.times import parse_time

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from raftpay.app.statement import PAGE_TRANSFERS, Period, Statement
+from raftpay.client.statement import PAGE_TRANSFERS, Period, Statement
 from raftpay.ledger import (
     Account,
     AccountQuery,

@@ -8,7 +8,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from raftpay.app import statement
+from raftpay.client import statement
 from tests.gateway.web import Http
 from tests.payment_files.iso20022.messages import ANN, FIRM, Payment, pain001
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from random import Random
 
-from raftpay.app.statement import Period, Statement
+from raftpay.client.statement import Period, Statement
 from raftpay.history.archive import Archive
 from raftpay.history.queries import SealedFiles
 from raftpay.ledger import TIME_MAX

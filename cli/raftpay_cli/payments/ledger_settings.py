@@ -17,7 +17,7 @@ import click
 import msgspec
 
 from raftpay import money
-from raftpay.app.periods import day_of
+from raftpay.client.periods import day_of
 from raftpay.errors import ConfigError
 from raftpay.ledger import PeriodLock
 from raftpay.money.units import setting_of

@@ -9,8 +9,9 @@ counts for accounting. A report is *final* if it can never change, which takes v
 
 import io
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from datetime import date
 from itertools import chain, takewhile
 from typing import Any, Final
 
@@ -19,12 +20,21 @@ import msgspec
 from msgspec.structs import asdict
 from rich.table import Table
 
-from raftpay.app.periods import Finality, Period, statement_finality, sums_as_of, sums_finality
-from raftpay.app.statement import Statement, StatementLine
+from raftpay.client.period_sums import PeriodSheet, PeriodTotals, Since
+from raftpay.client.periods import Finality, Period, start_of_sums, statement_finality, sums_as_of, sums_finality
+from raftpay.client.statement import Statement, StatementLine
 from raftpay.ledger import ID_LENGTH_MAX, TIME_MAX, BalanceSheet, BalancesQuery, GroupTotals, PeriodLock
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT, NO_CURRENCY, RUNS_ACCOUNT
 from raftpay.ledger.records import BalanceRecord
-from raftpay.payment_files.csv_export import GROUP_COLUMNS, group_cells, line_cells, line_columns, pairs_text
+from raftpay.payment_files.csv_export import (
+    GROUP_COLUMNS,
+    PERIOD_COLUMNS,
+    PERIOD_SUMS,
+    group_cells,
+    line_cells,
+    line_columns,
+    pairs_text,
+)
 from raftpay.payment_files.iso20022 import camt
 from raftpay.payment_files.iso20022.camt import camt_entries, camt_head
 from raftpay.shell import shell_quote
@@ -58,6 +68,9 @@ _TABLE_GROUPS_MAX = 1000
     default=0,
     help="Group the ids by this many parts: 2 puts eu:shop:17 under eu:shop. Default: one total.",
 )
+@click.option(
+    "--from", "begin", metavar="DATE", help="Sum the period from this day or instant through --at, or until now."
+)
 @click.option("--at", metavar="DATE", help="A past instant, or the end of a day. UTC if no offset is given.")
 @zone_option
 @by_option
@@ -72,54 +85,73 @@ _TABLE_GROUPS_MAX = 1000
 )
 @pass_settings
 def balances(
-    settings: CliSettings, prefix: str, depth: int, at: str | None, *, zone: str, by: str, position: str, form: str
+    settings: CliSettings,
+    prefix: str,
+    depth: int,
+    at: str | None,
+    *,
+    begin: str | None,
+    zone: str,
+    by: str,
+    position: str,
+    form: str,
 ) -> int:
-    """Sum the accounts whose ids begin with PREFIX, or all, at one instant.
+    """Sum the accounts whose ids begin with PREFIX, or all, at one instant or for a period.
 
     \b
     raftpay balances customers:
     raftpay balances --depth 2 --at 2026-01-31 --by value
+    raftpay balances --depth 1 --from 2026-01-01 --at 2026-01-31
 
-    A balance is posted credits less posted debits. Closed accounts count.
+    A balance is posted credits less posted debits. Closed accounts count. With --from, each line has the opening
+    balance, the debits and credits of the period, and the closing balance.
     """
     if settings.is_json and form != "text":
         raise click.UsageError(f"--json and --format {shell_quote(form)} cannot be combined")
     limit = None if settings.is_json or form == "csv" else _TABLE_GROUPS_MAX
     # --zone applies only to booking times. Value dates are days of the ledger.
     if by == "booking":
-        (at,) = in_zone(settings, zone, at)
+        begin, at = in_zone(settings, zone, begin, at)
     with as_usage_errors():
         query = sums_as_of(BalancesQuery(prefix, depth, position=position, limit=limit), at, by_value=by == "value")
+        since = None if begin is None else start_of_sums(query, begin, by_value=by == "value")
     with open_client(settings, follows_switch=True) as client:
         lock = client.period()
         finality = sums_finality(lock, query)
         notice = finality_notice(lock, finality)
         if form == "csv":
-            has_accounts = _emit_balances_csv(client.iter_balance_pages(query))
+            if since is None:
+                has_accounts = _emit_balances_csv(GROUP_COLUMNS, client.iter_balance_pages(query))
+            else:
+                has_accounts = _emit_balances_csv(PERIOD_COLUMNS, client.iter_period_balance_pages(query, since))
             if notice and not finality.is_final:
                 say(notice)
         else:
-            sheet = client.balances(query)
+            sheet = client.balances(query) if since is None else client.period_balances(query, since)
             has_accounts = bool(sheet.items)
             value = _balances_json(sheet, finality)
-            emit(value, is_json=settings.is_json, table=lambda: _balance_tables(sheet, query, notice))
+            emit(value, is_json=settings.is_json, table=lambda: _balance_tables(sheet, query, since, notice))
     if not has_accounts:
         which = f" that begins with {prefix!r}" if prefix else ""
         say(f"There {'was' if at else 'is'} no account{which}.")
     return ExitCode.OK
 
 
-def _emit_balances_csv(pages: Iterator[list[GroupTotals]]) -> bool:
+def _emit_balances_csv(columns: Sequence[str], pages: Iterator[Sequence[GroupTotals]]) -> bool:
     """Print the pages as they arrive, and return whether there was any row."""
     # There is always a first page, and it is empty only if there are no rows at all.
     first_page = next(pages)
     lines = chain(first_page, chain.from_iterable(pages))
-    emit_csv(GROUP_COLUMNS, (group_cells(line, decimals(line.currency)) for line in lines))
+    emit_csv(columns, (group_cells(line, decimals(line.currency)) for line in lines))
     return bool(first_page)
 
 
-def _balances_json(sheet: BalanceSheet, finality: Finality) -> dict[str, Any]:
-    lines = [{**asdict(line), "balance": line.balance} for line in sheet.items]
+def _balances_json(sheet: BalanceSheet | PeriodSheet, finality: Finality) -> dict[str, Any]:
+    lines = [
+        {**asdict(line), "balance": line.balance}
+        | ({"closing": line.closing} if isinstance(line, PeriodTotals) else {})
+        for line in sheet.items
+    ]
     return {"balances": lines, "position": sheet.position, "time": sheet.time, **finality._asdict()}
 
 
@@ -131,16 +163,24 @@ def _is_register(line: GroupTotals) -> bool:
     return line.currency == NO_CURRENCY and line.accounts == register_accounts and not any(sums)
 
 
-def _balance_tables(sheet: BalanceSheet, query: BalancesQuery, notice: str) -> Iterator[Table | str]:
+def _balance_tables(
+    sheet: BalanceSheet | PeriodSheet, query: BalancesQuery, since: Since | None, notice: str
+) -> Iterator[Table | str]:
     if not sheet.items:
         return
-    numbers = ("accounts", "balance", "debits", "credits", "pending out", "pending in")
+    sums = ("balance", "debits", "credits", "pending out", "pending in") if since is None else PERIOD_SUMS
+    numbers = ("accounts", *sums)
     shown = table("group", "currency", *numbers, right=numbers)
     for line in sheet.items:
         if query.prefix or not _is_register(line):
             shown.add_row(line.group or "(all)", *group_cells(line, decimals(line.currency))[1:])
     yield shown
-    if query.value_date:
+    if isinstance(since, date):
+        yield f"By value date, from {since} through {query.value_date or 'today'}."
+    elif since is not None:
+        end = f"{format_time_s(query.at)} UTC" if query.at < TIME_MAX else "now"
+        yield f"As booked from {format_time_s(since)} UTC until {end}."
+    elif query.value_date:
         yield f"By value date, at the end of {query.value_date}."
     elif query.at < TIME_MAX:
         yield f"As booked until {format_time_s(query.at)} UTC."

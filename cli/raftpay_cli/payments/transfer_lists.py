@@ -1,18 +1,16 @@
 """The commands that list transfers: `raftpay holds`, `raftpay history` and `raftpay search`.
 
-`holds` lists the open holds, `history` an account's transfers with the balance after each, and `search` the transfers
-that have a given reference or metadata.
+`holds` lists the open holds, `history` an account's activity with the balance after each line, and `search` the
+transfers that have a given reference or metadata.
 
 A hold that was adjusted or partly captured has several rows in the ledger: later rows release it and continue it
-(`is_successor`), and `hold_id` links them to the original hold. `history` shows each of these rows, while the table of
-`search` shows a hold once, in its current state.
+(`is_successor`), and `hold_id` links them to the original hold. `history` and the table of `search` show a hold once,
+in its current state.
 
 With `follows_switch`, the client also finds a standby that has taken over, if --address lists it.
 """
 
-from collections.abc import Iterator
-from functools import partial
-from itertools import islice
+from itertools import batched, islice
 from operator import attrgetter
 from typing import Any, Final
 
@@ -22,9 +20,8 @@ from rich.table import Table
 
 from raftpay.app.views import names_of
 from raftpay.client import Client
-from raftpay.client.methods.reads import items_of
 from raftpay.ledger import QUERY_LIMIT_MAX, HoldsQuery, TransferFlag, TransferQuery, TransferRecord
-from raftpay.ledger.records import AccountQuery, AccountRecord, BalanceRecord, Page
+from raftpay.ledger.records import ActivityLine, ActivityQuery, BalanceRecord
 from raftpay_cli.amounts import format_amount, format_money
 from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -68,11 +65,9 @@ def _holds_table(records: list[TransferRecord]) -> Table:
 
 HISTORY_LIMIT: Final = 50
 _CSV_COLUMNS: Final = ("time", "transfer", "with", "kind", "out", "in", "balance", "reference", "currency")
+_LINE_KEYS: Final = ("kind", "amount", "change", "counterparty", "transaction_id", "balance", "state", "held")
+_LOOKUP_IDS: Final = 256
 _MORE_NOTICE: Final = "There are more than {}: narrow it down with --from, --to, --code, --direction, or raise --limit."
-
-# One line of an account's history: its balances after a change, and the transfer that caused the change. The transfer
-# is None if the change was a hold's expiry. With --local it can also be None if the node has just restarted and lags.
-HistoryLine = tuple[BalanceRecord, TransferRecord | None]
 
 
 @click.command(cls=CliCommand)
@@ -80,6 +75,7 @@ HistoryLine = tuple[BalanceRecord, TransferRecord | None]
 @period_options
 @click.option("--code", type=click.IntRange(0, 65535), help="Only transfers with this code.")
 @click.option("--direction", type=click.Choice(["debit", "credit"]), help="Only money going out, or coming in.")
+@click.option("--holds", "holds_only", is_flag=True, help="Only holds, whether they are open or have ended.")
 @click.option("--oldest-first", is_flag=True, help="Show the oldest transfers first.")
 @click.option(
     "--limit", type=click.IntRange(1), help=f"Show at most this many.  [default: {HISTORY_LIMIT}; all in CSV]"
@@ -93,32 +89,36 @@ def history(
     end: str | None,
     code: int | None,
     direction: str | None,
+    holds_only: bool,
     oldest_first: bool,
     limit: int | None,
     is_csv: bool,
     zone: str,
 ) -> int:
-    """Show the transfers of ACCOUNT, each with the balance after it."""
+    """Show the payments and holds of ACCOUNT, each with the balance after it.
+
+    A hold is one line, in its present state. It does not change the balance, and each capture has a line of its own.
+    """
     if is_csv and settings.is_json:
         raise click.UsageError("--json and --format csv cannot be combined")
     time_range = parse_period(*in_zone(settings, zone, begin, end))
-    query = AccountQuery(
+    query = ActivityQuery(
         account_id,
         time_from=time_range.first,
         time_to=time_range.last,
         code=code,
         direction=direction or "",  # type: ignore[arg-type]  # a Choice of these
         newest_first=not oldest_first,
+        holds_only=holds_only,
     )
     with open_client(settings, follows_switch=True) as client:
-        record = client.lookup_accounts([account_id])[0]
-        if record is None:
+        if client.lookup_accounts([account_id]) == [None]:
             return report_not_found("account", account_id, settings)
         if is_csv:
-            all_lines = _history_lines(client, msgspec.structs.replace(query, limit=QUERY_LIMIT_MAX), is_brief=True)
+            all_lines = client.iter_account_activity(msgspec.structs.replace(query, limit=QUERY_LIMIT_MAX))
             rows = (
-                [format_time(change.timestamp), *_history_cells(record, change, transfer), record.currency]
-                for change, transfer in islice(all_lines, limit)
+                [format_time(line.transfer.timestamp), *_history_cells(line), line.transfer.currency]
+                for line in islice(all_lines, limit)
             )
             emit_csv(_CSV_COLUMNS, rows)
             # Any line that is left was cut off by --limit.
@@ -126,75 +126,58 @@ def history(
                 say(_MORE_NOTICE.format(limit))
             return ExitCode.OK
         limit = limit or HISTORY_LIMIT
-        lines, has_more = fetch_up_to(partial(_history_lines, client), query, limit)
-    value = {"account": account_id, "lines": [_line_json(line) for line in lines], "has_more": has_more}
-    emit(value, is_json=settings.is_json, table=lambda: [_history_table(record, lines)])
+        lines, has_more = fetch_up_to(client.iter_account_activity, query, limit)
+        value = {
+            "account": account_id,
+            "lines": _lines_json(client, lines) if settings.is_json else [],
+            "has_more": has_more,
+        }
+    emit(value, is_json=settings.is_json, table=lambda: [_history_table(lines)])
     if has_more:
         say(_MORE_NOTICE.format(limit))
     return ExitCode.OK
 
 
-def _history_lines(client: Client, query: AccountQuery, *, is_brief: bool = False) -> Iterator[HistoryLine]:
-    """Iterate over an account's history, and fetch its pages as they are needed.
-
-    With `is_brief`, a transfer may lack `refunded`, which only a lookup by id gives.
-    """
-    return items_of(partial(_history_page, client, is_brief=is_brief), query, {})
-
-
-def _history_page(client: Client, query: AccountQuery, *, is_brief: bool) -> Page[HistoryLine]:
-    """Fetch one page of an account's balance changes, and pair each with its transfer."""
-    page = client.account_balances(query)
-    # A page of transfers costs a node a tenth of as many lookups. Only a lookup has all of a hold's current state, and
-    # the two pages differ if payments arrive between them.
-    listed = client.account_transfers(query).items if is_brief else []
-    by_id: dict[str, TransferRecord | None] = {each.id: each for each in listed if not each.pending_status}
-    if ids := [change.transfer_id for change in page.items if change.transfer_id and change.transfer_id not in by_id]:
-        by_id.update(zip(ids, client.lookup_transfers(ids), strict=True))
-    return Page([(change, by_id.get(change.transfer_id)) for change in page.items], page.cursor)
+def _lines_json(client: Client, lines: list[ActivityLine]) -> list[dict[str, Any]]:
+    # Only a lookup says how much of a payment was refunded.
+    ids = [line.transfer.id for line in lines if not line.state]
+    found = (record for part in batched(ids, _LOOKUP_IDS, strict=False) for record in client.lookup_transfers(part))
+    payments = {record.id: record for record in found if record}
+    return [_line_json(line, payments.get(line.transfer.id, line.transfer)) for line in lines]
 
 
-def _line_json(line: HistoryLine) -> dict[str, Any]:
-    change, transfer = line
-    return {
-        "balances": msgspec.structs.asdict(change),
-        "transfer": None if transfer is None else record_json(transfer),
+def _line_json(line: ActivityLine, transfer: TransferRecord) -> dict[str, Any]:
+    sums = line.debits_pending, line.debits_posted, line.credits_pending, line.credits_posted
+    return {name: getattr(line, name) for name in _LINE_KEYS} | {
+        "balances": msgspec.structs.asdict(BalanceRecord(transfer.timestamp, *sums, transfer.id)),
+        "transfer": record_json(transfer),
     }
 
 
-def _history_table(account: AccountRecord, lines: list[HistoryLine]) -> Table:
+def _history_table(lines: list[ActivityLine]) -> Table:
     numbers = ["out", "in", "balance"]
     shown = table("time (UTC)", "transfer", "with", "kind", *numbers, "reference", right=numbers, whole=["time (UTC)"])
-    for change, transfer in lines:
-        shown.add_row(format_time_s(change.timestamp), *_history_cells(account, change, transfer, placeholder="-"))
+    for line in lines:
+        id_, counterparty, kind, *rest = _history_cells(line)
+        if line.held:
+            kind += f", {format_amount(line.held, line.transfer.currency)} held"
+        shown.add_row(format_time_s(line.transfer.timestamp), id_, counterparty, kind, *rest)
     return shown
 
 
-def _history_cells(
-    account: AccountRecord, change: BalanceRecord, transfer: TransferRecord | None, *, placeholder: str = ""
-) -> list[str]:
-    """Return the cells of a history row: transfer id, counterparty, kind, out, in, balance and reference.
-
-    `placeholder` is the text for a transfer id or counterparty that the row does not have.
-    """
-    balance = format_amount(change.balance, account.currency)
-    if transfer is None:
-        kind = "not known" if change.transfer_id else "expired"
-        return [change.transfer_id or placeholder, placeholder, kind, "", "", balance, ""]
-    amount = format_amount(transfer.amount, account.currency)
-    if transfer.debit_account == account.id:
-        return [transfer.id, transfer.credit_account, _history_kind(transfer), amount, "", balance, transfer.reference]
-    return [transfer.id, transfer.debit_account, _history_kind(transfer), "", amount, balance, transfer.reference]
+def _history_cells(line: ActivityLine) -> list[str]:
+    """Return the cells of a history row: transfer id, counterparty, kind, out, in, balance and reference."""
+    transfer = line.transfer
+    amount = format_amount(abs(line.amount), transfer.currency)
+    out, in_ = (amount, "") if line.is_debit else ("", amount)
+    balance = format_amount(line.balance, transfer.currency)
+    return [transfer.id, line.counterparty, _history_kind(transfer), out, in_, balance, transfer.reference]
 
 
 def _history_kind(transfer: TransferRecord) -> str:
     """Return the text for the "kind" column. It marks holds as pending, so that they are not mistaken for payments."""
     if not transfer.flags:
         return ""
-    if transfer.is_successor:
-        return "pending, continued"
-    if transfer.flags & TransferFlag.ADJUST:
-        return "released to adjust"
     names = [name.removesuffix("_pending") for name in names_of(TransferFlag, transfer.flags)]
     if transfer.pending_status:
         names = [name for name in names if name != "pending"]

@@ -4,6 +4,7 @@ from typing import Final
 
 from raftpay.gateway.api import (
     accounts,
+    activity,
     balances,
     batches,
     changes,
@@ -22,6 +23,7 @@ _MODULES: Final = (
     transfers,
     transactions,
     batches,
+    activity,
     statements,
     balances,
     stories,

@@ -9,12 +9,13 @@ from collections.abc import AsyncGenerator
 from datetime import date
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
-from raftpay.app.periods import Finality, sums_as_of, sums_finality
 from raftpay.app.view_cache import units_for
 from raftpay.app.views import BalanceView, Timestamp
 from raftpay.client.methods.reports import period_end
+from raftpay.client.period_sums import PeriodTotals, Since
+from raftpay.client.periods import Finality, start_of_sums, sums_as_of, sums_finality
 from raftpay.errors import OutcomeUnknown, Rejected
 from raftpay.gateway.connection import ReplyStream
 from raftpay.gateway.downloads import CSV, download, mark_finality
@@ -25,15 +26,16 @@ from raftpay.gateway.routes import ApiCall, route
 from raftpay.ledger import ID_LENGTH_MAX, BalancesQuery, GroupTotals, PeriodLock
 from raftpay.ledger.days import OFFSET_MINUTES_MAX
 from raftpay.money.units import decimals_of
-from raftpay.payment_files.csv_export import GROUP_COLUMNS, encode_csv, group_cells
+from raftpay.payment_files.csv_export import GROUP_COLUMNS, PERIOD_COLUMNS, encode_csv, group_cells
 from raftpay.times import timestamp_of
 
 
-class SumsParams(ApiInput, frozen=True):
+class SumsParams(ApiInput, frozen=True, rename={"since": "from"}):
     prefix: Annotated[str, Meta(max_length=ID_LENGTH_MAX, description="Of the accounts' ids.")] = ""
     depth: Annotated[
         int, Meta(ge=0, le=ID_LENGTH_MAX, description="Group by so many parts of the id, split at colons.")
     ] = 0
+    since: When = ""
     at: When = ""
     zone: Zone = "utc"
     by: ByDate = "booking"
@@ -52,6 +54,11 @@ class SumsParams(ApiInput, frozen=True):
         ledger_query = sums_as_of(ledger_query, at, by_value=self.by == "value")
         return ledger_query, sums_finality(await call.client.period(), ledger_query)
 
+    async def start(self, call: ApiCall, ledger_query: BalancesQuery) -> Since:
+        """Return the start of the period that ends with `ledger_query`."""
+        (since,) = [self.since] if self.by == "value" else await in_zone(call, self.zone, self.since)
+        return start_of_sums(ledger_query, since, by_value=self.by == "value")
+
 
 class PagedSumsParams(SumsParams, frozen=True):
     limit: Annotated[Limit, Meta(description="Groups in a page, at most. Each has an item for each currency.")] = 100
@@ -61,6 +68,10 @@ class PagedSumsParams(SumsParams, frozen=True):
 class GroupView(BalanceView, gc=False):
     group: Annotated[str, Meta(description="What the ids begin with, or the whole id of one account.")]
     accounts: int
+    opening: Annotated[str, Meta(description="With `from`: the balance before the period.")] | UnsetType = UNSET
+    debits: Annotated[str, Meta(description="With `from`: posted in the period.")] | UnsetType = UNSET
+    credits: Annotated[str, Meta(description="With `from`: posted in the period.")] | UnsetType = UNSET
+    closing: Annotated[str, Meta(description="With `from`: the same as `balance`.")] | UnsetType = UNSET
 
 
 class BalancesPage(Struct):
@@ -91,7 +102,7 @@ class DayOffset(ApiInput, frozen=True):
 
 
 def _view(line: GroupTotals, decimals: int) -> GroupView:
-    return GroupView(
+    view = GroupView(
         balance=str(line.balance),
         debits_pending=str(line.debits_pending),
         debits_posted=str(line.debits_posted),
@@ -102,19 +113,30 @@ def _view(line: GroupTotals, decimals: int) -> GroupView:
         group=line.group,
         accounts=line.accounts,
     )
+    if isinstance(line, PeriodTotals):
+        view.opening, view.closing = str(line.opening), str(line.closing)
+        view.debits, view.credits = str(line.debits), str(line.credits)
+    return view
 
 
 @route("GET", "/v1/balances")
 async def get_balances(call: ApiCall, query: PagedSumsParams) -> BalancesPage:
-    """Sum the accounts of a prefix, now or at a past time.
+    """Sum the accounts of a prefix, now, at a past time or for a period.
 
     All pages show the same instant. A date in `at` means the end of that day. If your token is limited to some
     accounts, give their `prefix`. If no account matches, there are no items.
 
+    With `from`, each item also has the opening balance, debits, credits and closing balance of the period from then
+    through `at`.
+
     To get all groups in one request, use `/v1/balances.csv`.
     """
     ledger_query, finality = await query.query(call, query.limit, query.cursor)
-    sheet = await call.client.balances(ledger_query)
+    sheet = await (
+        call.client.period_balances(ledger_query, await query.start(call, ledger_query))
+        if query.since
+        else call.client.balances(ledger_query)
+    )
     units = await units_for(call.client, [line.currency for line in sheet.items])
     items = [_view(line, decimals_of(line.currency, units)) for line in sheet.items]
     # Only the first page reports `is_final`. A period that is closed while the caller pages must not make figures that
@@ -127,13 +149,18 @@ async def get_balances(call: ApiCall, query: PagedSumsParams) -> BalancesPage:
 async def get_balances_csv(call: ApiCall, query: SumsParams) -> ReplyStream:
     """Get all sums of a prefix as CSV.
 
-    If the cluster fails during the download, the connection is aborted.
+    With `from`, the columns of sums are `opening`, `debits`, `credits` and `closing`. If the cluster fails during the
+    download, the connection is aborted.
     """
 
     async def pieces(ledger_query: BalancesQuery) -> AsyncGenerator[bytes]:
         # The header row goes out with the first page, so that an error in that page still gets an error reply.
-        header_row = encode_csv([GROUP_COLUMNS])
-        async for lines in call.client.iter_balance_pages(ledger_query):
+        header_row = encode_csv([PERIOD_COLUMNS if query.since else GROUP_COLUMNS])
+        async for lines in (
+            call.client.iter_period_balance_pages(ledger_query, await query.start(call, ledger_query))
+            if query.since
+            else call.client.iter_balance_pages(ledger_query)
+        ):
             units = await units_for(call.client, [line.currency for line in lines])
             yield header_row + encode_csv(group_cells(line, decimals_of(line.currency, units)) for line in lines)
             header_row = b""

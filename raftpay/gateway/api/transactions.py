@@ -14,9 +14,10 @@ from raftpay.app.views import TransactionView
 from raftpay.client import TransactionOutcome
 from raftpay.client.record_client import returned_transaction
 from raftpay.client.transactions import closing_legs
+from raftpay.gateway.api.stories import absence
 from raftpay.gateway.api.transfers import AnyTransferBody
 from raftpay.gateway.fields import Id, Metadata, SignedAmount, ValueDate
-from raftpay.gateway.handlers import ApiInput, check_outcome, read_back, record_view, require_record
+from raftpay.gateway.handlers import ApiInput, check_outcome, read_back, record_view
 from raftpay.gateway.problems import ProblemError
 from raftpay.gateway.routes import ApiCall, route
 from raftpay.ledger import Condition, Transaction
@@ -112,12 +113,14 @@ async def put_transaction(call: ApiCall, body: NewTransaction) -> TransactionVie
 
 @route("GET", "/v1/transactions/{id}")
 async def get_transaction(call: ApiCall) -> TransactionView:
-    """Get a transaction with its legs."""
-    return await record_view(
-        call,
-        TransactionView.of,
-        require_record(await call.client.lookup_transactions([call.id]), "transaction", call.id),
-    )
+    """Get a transaction with its legs.
+
+    A declined id gets 404 with a `reason`.
+    """
+    (record,) = await call.client.lookup_transactions([call.id])
+    if record is None:
+        raise await absence(call, "transaction")
+    return await record_view(call, TransactionView.of, record)
 
 
 @route("POST", "/v1/transactions/{id}/reverse", creates=True)

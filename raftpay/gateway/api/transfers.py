@@ -11,10 +11,11 @@ from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, UnsetType, structs
 
-from raftpay.app.periods import Period
 from raftpay.app.requests import transfer_of
 from raftpay.app.view_cache import units_for
 from raftpay.app.views import PageOf, TransferView
+from raftpay.client.periods import Period
+from raftpay.gateway.api.stories import absence
 from raftpay.gateway.fields import (
     Amount,
     Code,
@@ -207,11 +208,13 @@ async def post_transfer(call: ApiCall, key: str, body: NewTransfer) -> TransferV
 async def get_transfer(call: ApiCall) -> TransferView:
     """Get a transfer or a hold.
 
-    A 404 does not prove that an earlier request has failed. To find out for certain, send that request again.
+    A declined id gets 404 with a `reason`. Any other 404 does not prove that an earlier request has failed. To find
+    out for certain, send that request again.
     """
-    return await record_view(
-        call, TransferView.of, require_record(await call.client.lookup_transfers([call.id]), "transfer", call.id)
-    )
+    (record,) = await call.client.lookup_transfers([call.id])
+    if record is None:
+        raise await absence(call, "transfer")
+    return await record_view(call, TransferView.of, record)
 
 
 @route("POST", "/v1/transfers/{id}/reverse", creates=True, is_quick=True)
@@ -254,8 +257,13 @@ async def put_hold(call: ApiCall, body: NewHold) -> TransferView:
 
 @route("GET", "/v1/holds/{id}", is_quick=True)
 async def get_hold(call: ApiCall) -> TransferView:
-    """Get a hold with its `pending_status`, `captured` and `remaining`."""
-    record = require_record(await call.client.lookup_transfers([call.id]), "hold", call.id)
+    """Get a hold with its `pending_status`, `captured` and `remaining`.
+
+    A declined id gets 404 with a `reason`.
+    """
+    (record,) = await call.client.lookup_transfers([call.id])
+    if record is None:
+        raise await absence(call, "hold")
     if not record.pending_status:
         raise problem("not_found", f"{call.id!r} is a transfer, not a hold")
     return await record_view(call, TransferView.of, record)
@@ -299,7 +307,7 @@ async def list_transfers(call: ApiCall, query: TransferSearch) -> PageOf[Transfe
     if query.id:
         query.check_only_ids()
         return await _page_of(call, Page([record for record in await call.client.lookup_transfers(query.id) if record]))
-    period = await _period_in_zone(call, query)
+    period = await period_in_zone(call, query)
     ledger_query = TransferQuery(
         reference=query.reference or None,
         currency=query.currency or None,
@@ -316,7 +324,7 @@ async def list_transfers(call: ApiCall, query: TransferSearch) -> PageOf[Transfe
 @route("GET", "/v1/accounts/{id}/transfers")
 async def list_account_transfers(call: ApiCall, query: AccountTransfersParams) -> PageOf[TransferView]:
     """List an account's transfers and holds."""
-    period = await _period_in_zone(call, query)
+    period = await period_in_zone(call, query)
     paging = query.limit, query.newest_first, query.cursor
     # None stands for `code`, by which this route does not filter.
     ledger_query = AccountQuery(call.id, period.first, period.last, None, query.direction or "", *paging)
@@ -327,7 +335,7 @@ async def list_account_transfers(call: ApiCall, query: AccountTransfersParams) -
     return await _page_of(call, page)
 
 
-async def _period_in_zone(call: ApiCall, query: PeriodParams | TransferSearch) -> Period:
+async def period_in_zone(call: ApiCall, query: PeriodParams | TransferSearch) -> Period:
     if not query.since and not query.until:
         return _ALL_TIME
     return period_of(*await in_zone(call, query.zone, query.since, query.until))

@@ -17,10 +17,10 @@ from datetime import timedelta, timezone
 from typing import Final
 
 from raftpay import money
-from raftpay.app.periods import Period
-from raftpay.app.statement import AsyncStatement, StatementLine, StatementState
 from raftpay.app.view_cache import units_for
 from raftpay.client import AsyncClient
+from raftpay.client.periods import Period
+from raftpay.client.statement import AsyncStatement, StatementLine, StatementState
 from raftpay.errors import ConfigError
 from raftpay.ledger import REFERENCE_LENGTH_MAX, AccountRecord, TransferFlag, TransferRecord
 from raftpay.money.units import NO_UNITS, Units

@@ -17,7 +17,7 @@ from tests.cli.payments.commands import raftpay
 
 
 @pytest.mark.usefixtures("this_cluster")
-def test_a_history_as_csv_looks_up_only_its_holds(cluster, monkeypatch):
+def test_a_history_as_csv_looks_up_no_transfer(cluster, monkeypatch):
     payer, shop, paid, hold, capture = (new_id() for _ in range(5))
     with Client(cluster.addresses) as client:
         client.create_accounts([Account(payer, "EUR"), Account(shop, "EUR")])
@@ -37,7 +37,7 @@ def test_a_history_as_csv_looks_up_only_its_holds(cluster, monkeypatch):
         [hold, payer, "pending, posted", "", "3.00", "5.00", "", "EUR"],
         [paid, payer, "", "", "5.00", "5.00", "'=rent", "EUR"],
     ]
-    assert looked_up == [hold]
+    assert looked_up == []
 
 
 @pytest.mark.usefixtures("this_cluster")

@@ -90,6 +90,7 @@ def test_payers_send_every_kind_of_query() -> None:
         "losses",
         *("open_holds", "balances", "period", "related_transfers", "value_transfers"),
         "units",
+        "account_activity",  # It reads the rows of `account_balances`, and the states of `lookup_transfers`.
         "balance_with_currency",  # Only gateways send it, and its balances are those of `balance_at`.
         "clock",  # Its answer does not follow from the log, so the history cannot check it.
         "lineage",  # Nor does this one, which tells of recoveries.

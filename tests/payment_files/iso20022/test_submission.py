@@ -11,7 +11,7 @@ import pytest
 from mockbank import schema
 
 from raftpay import AsyncClient, Client
-from raftpay.app.statement import PAGE_TRANSFERS, Period
+from raftpay.client.statement import PAGE_TRANSFERS, Period
 from raftpay.errors import Rejected
 from raftpay.ledger import Account, AccountFlag, CreateTransferResult, OperatorAction, Transfer
 from raftpay.payment_files import csv_writer

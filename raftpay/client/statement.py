@@ -6,20 +6,23 @@ page is in memory at a time. This module also checks that the lines add up from 
 which is a real check because the ledger stores balances and amounts separately.
 
 A statement goes either by booking time or, if `period.days` is set, by *value date*: the day on which a transfer
-counts, which may be before it was booked. The command line uses Statement, and the gateway uses AsyncStatement.
+counts, which may be before it was booked. Statement makes blocking calls, and AsyncStatement awaits them.
+The clients' method `statement` collects the pages of either in an AccountStatement.
 """
 
 from collections.abc import AsyncIterator, Iterator, Sequence
-from dataclasses import dataclass
-from datetime import timedelta
-from typing import Final, Protocol, Self
+from datetime import date, datetime, timedelta
+from typing import Final, Protocol, Self, runtime_checkable
 
+from msgspec import Struct
 from msgspec.structs import replace
 
-from raftpay.app.periods import Period
-from raftpay.client import AsyncClient, Client
+from raftpay.client.arguments import invalid
+from raftpay.client.datetimes import time_bound
+from raftpay.client.periods import Period
 from raftpay.errors import QueryError
 from raftpay.ledger import (
+    TIME_MAX,
     AccountQuery,
     AccountRecord,
     BalanceRecord,
@@ -49,8 +52,28 @@ class StatementSource(Protocol):
     def account_transfers(self, query: AccountQuery, /) -> Page[TransferRecord]: ...
 
 
-@dataclass(frozen=True, slots=True)
-class StatementLine:
+@runtime_checkable
+class ValueSource(Protocol):
+    """What a statement by value date needs besides."""
+
+    def balances(self, query: BalancesQuery, /) -> BalanceSheet: ...
+
+    def value_transfers(self, query: ValueQuery, /) -> Page[TransferRecord]: ...
+
+
+class AsyncSource(Protocol):
+    """The methods of AsyncClient that a statement is read with."""
+
+    async def balance_at(self, account_id: str, time: int, /) -> BalanceRecord | None: ...
+
+    async def account_transfers(self, query: AccountQuery, /) -> Page[TransferRecord]: ...
+
+    async def balances(self, query: BalancesQuery, /) -> BalanceSheet: ...
+
+    async def value_transfers(self, query: ValueQuery, /) -> Page[TransferRecord]: ...
+
+
+class StatementLine(Struct, frozen=True):
     """One booking on a statement. `balance` is the account's posted credits less debits after the transfer."""
 
     transfer: TransferRecord
@@ -69,7 +92,49 @@ class StatementLine:
 
     @property
     def counterparty(self) -> str:
+        """The id of the other account."""
         return self.transfer.credit_account if self.is_debit else self.transfer.debit_account
+
+
+class AccountStatement(Struct, frozen=True):
+    """The statement of an account for a period. Amounts are in minor units.
+
+    account: the account as it is now.
+    opening, closing: its balance before and after the period.
+    debits, credits: what was posted in the period.
+    lines: the transfers that moved money, oldest first. Holds are left out, and their captures are listed.
+    """
+
+    account: AccountRecord
+    opening: int
+    debits: int
+    credits: int
+    closing: int
+    lines: list[StatementLine]
+
+
+def period_of_times(time_from: int | datetime, time_to: int | datetime) -> Period:
+    """Return the period between two times of booking, which are as in AccountQuery. Raises Rejected."""
+    for name, time in (("time_from", time_from), ("time_to", time_to)):
+        if type(time) is not int and not isinstance(time, datetime):
+            advice = "For value dates, use first_day and last_day"
+            raise invalid(name, f"found {time!r}, expected a datetime or nanoseconds. {advice}")
+    period = Period(time_bound(time_from, "time_from"), time_bound(time_to, "time_to", offset_ns=-1))
+    if period.last + 1 < period.first:
+        raise invalid("time_to", "found a time before time_from, expected a later one")
+    return period
+
+
+def period_of_days(times: Period, first_day: date | None, last_day: date | None, offset_minutes: int) -> Period:
+    """Return the period between two value dates. `times` is what the caller gave besides. Raises Rejected."""
+    if (times.first, times.last) != (0, TIME_MAX):
+        raise invalid("first_day", "found value dates and times of booking, expected only one kind")
+    for name, day in (("first_day", first_day), ("last_day", last_day)):
+        if day is not None and type(day) is not date:
+            raise invalid(name, f"found {day!r}, expected a datetime.date. For times, use time_from and time_to")
+    if first_day and last_day and last_day < first_day:
+        raise invalid("last_day", f"found {last_day}, expected {first_day} or a later day")
+    return Period.by_value(str(first_day) if first_day else None, str(last_day) if last_day else None, offset_minutes)
 
 
 def lines_of(
@@ -146,6 +211,19 @@ class StatementState:
         credits_ = self.opening.credits_posted + self.credits - self.closing.credits_posted
         return debits, credits_
 
+    def check_total(self) -> None:
+        """Raise QueryError if the lines do not add up to the closing balance. Call this after the last page."""
+        if self.difference() != (0, 0):
+            raise QueryError(
+                f"the statement of {self.account.id} does not add up: ask again, then run `raftpay check --deep`"
+            )
+
+    def with_lines(self, lines: list[StatementLine]) -> AccountStatement:
+        """Return the whole statement, given the lines of all pages. Raises QueryError if they do not add up."""
+        self.check_total()
+        opening, closing = self.opening.balance, self.closing.balance
+        return AccountStatement(self.account, opening, self.debits, self.credits, closing, lines)
+
 
 def _closing_query(account: AccountRecord, period: Period) -> BalancesQuery:
     return BalancesQuery(account_id=account.id, value_date=period.days[1] if period.days else None)
@@ -174,7 +252,7 @@ class Statement(StatementState):
         opening = None
         position = ""
         if period.days:
-            assert isinstance(source, Client)
+            assert isinstance(source, ValueSource)
             sheet = source.balances(_closing_query(account, period))
             closing = _balances_in(sheet, period.last)
             position = sheet.position
@@ -190,7 +268,7 @@ class Statement(StatementState):
         """Yield the statement's lines in pages, oldest first. Each page is fetched only when it is needed."""
         while query := self._query:
             if isinstance(query, ValueQuery):
-                assert isinstance(self._source, Client)
+                assert isinstance(self._source, ValueSource)
                 page = self._source.value_transfers(query)
             else:
                 page = self._source.account_transfers(query)
@@ -202,10 +280,10 @@ class AsyncStatement(StatementState):
     """Reads one account statement with an AsyncClient. Create it with `AsyncStatement.open`."""
 
     # `open` sets this. It is no parameter of the constructor, whose signature is public and must not change.
-    _client: AsyncClient
+    _client: AsyncSource
 
     @classmethod
-    async def open(cls, client: AsyncClient, account: AccountRecord, period: Period) -> Self:
+    async def open(cls, client: AsyncSource, account: AccountRecord, period: Period) -> Self:
         """Read the closing and then the opening balance, and return a statement whose pages can be iterated once."""
         closing: BalanceRecord | None
         opening = None
@@ -232,10 +310,3 @@ class AsyncStatement(StatementState):
             page = client.value_transfers(query) if isinstance(query, ValueQuery) else client.account_transfers(query)
             if lines := self._consume_page(await page):
                 yield lines
-
-    def check_total(self) -> None:
-        """Raise QueryError if the lines do not add up to the closing balance. Call this after the last page."""
-        if self.difference() != (0, 0):
-            raise QueryError(
-                f"the statement of {self.account.id} does not add up: ask again, then run `raftpay check --deep`"
-            )

@@ -98,6 +98,17 @@ def sums_as_of(query: BalancesQuery, at: str | None, *, by_value: bool) -> Balan
     return replace(query, value_date=day_of(at, "at")) if by_value else replace(query, at=as_of(at))
 
 
+def start_of_sums(query: BalancesQuery, begin: str, *, by_value: bool) -> int | date:
+    """Parse the start of the period that ends with `query`, for `period_balances`. Raises Rejected."""
+    if by_value:
+        day = day_of(begin, "from")
+        if day <= (query.value_date or day):
+            return day
+    elif (time := Period.between(begin, None).first) <= query.at:
+        return time
+    raise Rejected(f"from: found {begin!r}, which is after `at`. Expected the start of the period", field="from")
+
+
 def day_of(text: str, name: str) -> date:
     """Parse a plain date. Raises Rejected if the text also has a time of day or a time zone."""
     start, end = _parse_time_range(text, name)
