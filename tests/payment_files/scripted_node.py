@@ -31,6 +31,7 @@ from raftpay.ledger.slices import run_slices
 from raftpay.payment_files.register import FILES
 from raftpay.protocol import LedgerClock, NodeStatus, Welcome
 from raftpay.protocol.status import HistoryInfo
+from raftpay.server.queries.query_replies import for_wire
 from raftpay.wire.rpc import RpcDecoder, RpcRequest, array_length, encode_error, encode_response
 
 WAIT_S = 20.0
@@ -274,7 +275,9 @@ class ScriptedNode:
             search = _search_of(request)
             return self.ledger.query_transfers(search)
         ids, _ = _LOOKUP.decode(request.params)
-        return self.ledger.lookup_accounts(ids) if "accounts" in request.method else self.ledger.lookup_transfers(ids)
+        if "accounts" in request.method:
+            return [account and for_wire(account) for account in self.ledger.lookup_accounts(ids)]
+        return self.ledger.lookup_transfers(ids)
 
     def _apply(self, request: RpcRequest) -> tuple[int, bytes]:
         (data,) = _PARAMS.decode(request.params)

@@ -37,9 +37,9 @@ def pay_then(office, code_of):
         if paid_count == len(LINES):
             node.script = lambda _: Fate.ANSWER
         line = f"--address {node.address} pay '{office.path.name}' --batch 1 {options}"
-        code_of(commit).run(office.path.parent, ["commands", [line]])
+        said = code_of(commit).run(office.path.parent, ["commands", [line]])
         node.script = lambda _: Fate.ANSWER
-        assert len(node.created) == paid_count
+        assert len(node.created) == paid_count, said
 
     return pay
 
