@@ -87,8 +87,6 @@ def open_workbook(copy: FileCopy, options: PayOptions) -> TableSource:
     visible = {sheet.name: sheet for sheet in sheets if not sheet.is_hidden}
     sheet = _choose_sheet(visible, options)
     columns = find_header([sheet], options)
-    # `is_likely` says that a row names the required columns, except perhaps the payer and the currency, and so is
-    # probably the header.
     hidden_notes = _check_shown(sheet, columns, options) if columns.is_likely else []
     skips_after = columns.line if options.layout.hidden == "skip" else None
     table = TableSource(copy, options, [replace(sheet, skips_after=skips_after)])
