@@ -13,17 +13,22 @@ A long query first tries a follower (connections/read_routing.py). retries.py de
 
 import logging
 import random
+import time
+from collections import deque
 from collections.abc import Callable, Container, Sequence
 from enum import Enum
 from typing import Final, Protocol
 
 from raftpay.client.arguments import parse_address
 from raftpay.client.log import log
+from raftpay.client.tracing import SpanEvent, provider
 from raftpay.errors import Rejected
 from raftpay.protocol import Read, ReadRequest, Write
 
 # The most addresses that a client remembers, counting those it was given and those that nodes have named.
 ADDRESSES_MAX: Final = 16
+# A silent node causes about ten incidents a second.
+INCIDENTS_MAX: Final = 128
 
 
 class Destination(Enum):
@@ -104,6 +109,13 @@ class Router:
         self.on_leader_found: dict[Callable[[], None], None] = {}
         # The requests in progress that may go to one particular node only, each with that node's address.
         self.pinned: dict[RoutedRequest, str] = {}
+        # The latest signs of trouble with a node. They explain a slow call that was not retried, or not even sent.
+        self.incidents: Final[deque[SpanEvent]] = deque(maxlen=INCIDENTS_MAX)
+
+    def record_incident(self, name: str, address: str) -> None:
+        """Note trouble with a node, for the spans of all calls that are in progress."""
+        if provider() is not None:
+            self.incidents.append(SpanEvent(name, {"raftpay.node": address}, time.time_ns()))
 
     def fresh_copy(self) -> Router:
         """Return a router with the same addresses but no requests in progress, for use in another loop or process."""
