@@ -13,6 +13,7 @@ cursors, so readers with and without it do not share a subscription.
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Sequence
+from contextvars import Context
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
@@ -76,7 +77,7 @@ class _Feed:
         self._polled = asyncio.Event()
         self._failure: ClientError | None = None
         self._last_read_s = self._loop.time()
-        self.follow_task: Final = self._loop.create_task(self._follow())
+        self.follow_task: Final = self._loop.create_task(self._follow(), context=Context())
         self.follow_task.add_done_callback(lambda _: self._polled.set())
 
     async def _follow(self) -> None:
@@ -149,7 +150,7 @@ class _Feed:
             return replace(events, changes=events.changes[offset:], bodies=events.bodies[offset:], is_end=False)
         task = self._older.get(after)
         if task is None:
-            task = self._older[after] = self._loop.create_task(self._read_uncached(after))
+            task = self._older[after] = self._loop.create_task(self._read_uncached(after), context=Context())
             task.add_done_callback(lambda _: self._keep_or_drop_older(after))
         return await asyncio.shield(task)
 

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from raftpay.addresses import is_loopback
+from raftpay.client.tracing import provider
 from raftpay.errors import ConfigError
 from raftpay.futures import cancel_and_wait, wait_on
 from raftpay.gateway.acceptor import BACKLOG, Acceptor
@@ -29,6 +30,7 @@ from raftpay.gateway.certificate import HttpsCertificate
 from raftpay.gateway.connection import HttpConnection
 from raftpay.gateway.gateway import Gateway, GatewayOptions
 from raftpay.gateway.metrics import RequestCounts
+from raftpay.gateway.tracing import answer_traced, exporting_spans
 from raftpay.log import BackgroundHandler, log_through
 from raftpay.wire.limits import raise_file_limit
 from raftpay.wire.loop_thread import new_loop
@@ -103,13 +105,14 @@ async def serving(gateway: Gateway, listener: socket.socket, *, grace_s: float) 
     # True once the shutdown refuses new connections. A TLS handshake can outlast the shutdown, and its requests would
     # find the gateway's clients closed.
     has_ended = False
+    answer = partial(answer_traced, gateway) if provider() is not None else gateway.answer
 
     def connect() -> asyncio.Protocol:
         """Accept a connection. At the limit, a gateway with tokens evicts another one, and one without refuses."""
         if has_ended or (not gateway.has_tokens and len(gateway.connections) >= connections_max):
             return _Refusal()
         return HttpConnection(
-            gateway.answer, gateway.connections, tasks, connections_max=connections_max, idle_s_max=limits.idle_s_max
+            answer, gateway.connections, tasks, connections_max=connections_max, idle_s_max=limits.idle_s_max
         )
 
     certificate = gateway.certificate
@@ -238,7 +241,7 @@ def _run_worker(gateway: Gateway, listener: socket.socket, lifeline: int | None,
     # Collect garbage rarely. By default the collector would scan all requests in progress after every few requests.
     gc.freeze()
     gc.set_threshold(20_000, 20, 20)
-    with asyncio.Runner(loop_factory=new_loop) as runner:
+    with exporting_spans(), asyncio.Runner(loop_factory=new_loop) as runner:
         runner.run(work())
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     handler.wait_written()
