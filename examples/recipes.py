@@ -1,4 +1,4 @@
-"""Five features of other ledgers, each a few lines on raftpay's API. Copy the ones that you need.
+"""Common tasks, each a few lines on raftpay's API. Copy the ones that you need.
 
 docs/develop/recipes.md says what each cannot do.
 """
@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from raftpay import (
     Account,
+    AccountFlag,
     AccountRecord,
     Change,
     Client,
@@ -56,17 +57,63 @@ def partial_refund(client: Client, id_: str, split_id: str, amount: int) -> Tran
     return Transaction(id_, [Transfer.refund("", leg, part) for leg, part in divide(amount, left).items() if part])
 
 
-# ---- limits for each period
+# ---- spending limits
+
+
+def within_limit(payment: Transfer, *, limit: int, window_s: int) -> Transaction:
+    """Return a request that pays unless the payer would spend more than the limit within any `window_s` seconds.
+
+    Open "spent" and "spent:PAYER" first. The amount counts for as long as a hold on that counter is open.
+    """
+    counter = f"spent:{payment.debit_account}"
+    count = Transfer.hold("", "spent", counter, amount_to_count(payment), timeout_s=window_s)
+    return Transaction(
+        f"{payment.id}:limit", [payment, count], [Condition(counter, balance_max=limit, with_holds=True)]
+    )
 
 
 def pay_within_limit(client: Client, payment: Transfer, *, period: str, limit: int) -> TransactionOutcome:
-    """Pay unless the payer's total for the period would pass the limit. Open "spent" and "spent:PAYER" first."""
-    counter = f"spent:{payment.debit_account}"
-    # An id takes effect once, so only the period's first payment empties the counter.
-    reset = Transfer(f"{counter}:{period}", counter, "spent", None, flags=TransferFlag.TAKE_REST)
-    client.create_transfer(reset).raise_for_refusal()
-    legs = [replace(payment, id=""), Transfer("", "spent", counter, payment.amount)]
-    return client.create_transaction(Transaction(payment.id, legs, [Condition(counter, balance_max=limit)]))
+    """Pay unless the payer's total for a period of the calendar would pass the limit. Open "spent" first."""
+    counter = f"spent:{payment.debit_account}:{period}"
+    count = Transfer("", "spent", counter, amount_to_count(payment))
+    (spent,) = client.lookup_accounts(["spent"])
+    if spent is None:
+        raise ValueError('found no account "spent", expected one in the currency of the limit')
+    client.create_account(Account(counter, spent.currency)).raise_for_refusal()
+    limited = Transaction(f"{payment.id}:limit", [payment, count], [Condition(counter, balance_max=limit)])
+    return client.create_transaction(limited)
+
+
+def amount_to_count(payment: Transfer) -> int:
+    if payment.amount is None or payment.target_id:
+        raise ValueError(f"found {payment.id} with a target or without an amount, expected a new transfer or hold")
+    return payment.amount
+
+
+# ---- undoing many payments
+
+
+def reversals(payment_ids: Iterable[str], *, attempt: int = 1) -> list[Transfer]:
+    """Return requests that send back what is left of each payment. No attempt can send back more than was paid."""
+    flags = TransferFlag.REVERSAL | TransferFlag.TAKE_REST
+    return [Transfer(f"undo{attempt}-{id_}", "", "", None, flags=flags, target_id=id_) for id_ in payment_ids]
+
+
+# ---- a migration beside a live service
+
+
+def as_imported(rows: Iterable[Account | Transfer], *, after: int) -> list[Account | Transfer]:
+    """Return the old system's new rows as an import, whose times ascend from `after`, the last time of the one before.
+
+    A row that was committed late gets a later time than its own. That can overdraw an account for a moment, so the
+    transfers are forced.
+    """
+    imported = []
+    for row in sorted(rows, key=lambda row: (row.timestamp, isinstance(row, Transfer))):
+        after = max(after + 1, row.timestamp)
+        flags = AccountFlag.IMPORTED if isinstance(row, Account) else TransferFlag.IMPORTED | TransferFlag.FORCED
+        imported.append(replace(row, timestamp=after, flags=row.flags | flags))
+    return imported
 
 
 # ---- standing orders

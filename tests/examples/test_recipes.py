@@ -6,7 +6,18 @@ from datetime import date, timedelta
 import pytest
 
 from examples import recipes
-from raftpay import Account, AccountFlag, Condition, OperatorAction, OutcomeUnknown, Transaction, Transfer, TransferFlag
+from raftpay import (
+    Account,
+    AccountFlag,
+    Condition,
+    OperatorAction,
+    OutcomeUnknown,
+    Transaction,
+    Transfer,
+    TransferFlag,
+    from_json,
+    to_json,
+)
 from raftpay.testing import InMemoryClient
 
 SHARES = {"shop": 85, "fees": 10, "ann": 5}
@@ -58,18 +69,110 @@ def test_partial_refunds_take_back_exactly_what_each_payee_got(client):
             recipes.partial_refund(client, "more", split_id, 1)
 
 
-def test_a_limit_holds_through_retries_and_begins_again_with_each_period(client):
+def limited(id_, amount):
+    return recipes.within_limit(Transfer(id_, "ann", "shop", amount), limit=1000, window_s=86_400)
+
+
+def test_a_limit_holds_through_retries_and_in_every_window(client):
+    def pay(*attempts):
+        return [client.create(from_json(to_json(limited(*attempt)))).is_ok for attempt in attempts]
+
+    client.lose_next_reply()
+    with pytest.raises(OutcomeUnknown):
+        pay(("a", 600))
+    client.advance(50_000)
+    assert pay(("a", 600), ("b", 401), ("c", 400), ("d", 1)) == [True, False, True, False]
+    client.advance(50_000)
+    assert pay(("a", 600), ("e", 601), ("f", 600), ("g", 1)) == [True, False, True, False]
+
+    assert balances(client, "shop") == [1600]
+
+
+def test_a_limited_payment_keeps_its_id_and_a_void_gives_the_allowance_back(client):
+    assert client.create(limited("a", 1000))
+    assert client.refund("back", "a")
+    assert not client.create(limited("b", 1000))
+
+    assert client.void("allowance-back", "a:limit/1")
+
+    assert client.create(limited("c", 1000))
+
+
+def test_a_payment_that_was_made_as_a_transaction_of_its_own_id_is_not_made_again(client):
+    assert client.create(Transaction("a", [Transfer("", "ann", "shop", 100)]))
+
+    assert client.create(limited("a", 100)).retry == "look_first"
+    assert balances(client, "shop") == [100]
+
+
+def test_a_payment_of_an_unknown_amount_cannot_be_limited():
+    with pytest.raises(ValueError, match="expected a new transfer or hold"):
+        limited("a", None)
+
+
+def test_a_late_payment_counts_against_its_own_period(client):
     def pay(id_, amount, period):
         return recipes.pay_within_limit(client, Transfer(id_, "ann", "shop", amount), period=period, limit=1000).is_ok
 
-    for period in ("2030-01", "2030-02"):
-        client.lose_next_reply()
-        with pytest.raises(OutcomeUnknown):
-            pay(f"{period}:a", 600, period)
-        attempts = [("a", 600), ("a", 600), ("b", 401), ("c", 400), ("d", 1)]
+    attempts = [("a", 1000, "02"), ("a", 1000, "02"), ("b", 1, "01"), ("c", 1, "02"), ("d", 1000, "01")]
 
-        assert [pay(f"{period}:{id_}", amount, period) for id_, amount in attempts] == [True, True, False, True, False]
-    assert balances(client, "shop") == [2000]
+    assert [pay(*attempt) for attempt in attempts] == [True, True, True, False, False]
+    assert balances(client, "shop") == [1001]
+    assert client.refund("back", "a")
+
+
+def test_reversals_allow_for_refunds_and_send_nothing_back_twice(client):
+    payees = {"whole": "shop", "part": "shop", "refunded": "shop", "frozen": "fees"}
+    assert client.create_transfers([Transfer(id_, "ann", payee, 100) for id_, payee in payees.items()])
+    assert client.create_transfers([Transfer.refund("r1", "part", 30), Transfer.refund("r2", "refunded")])
+    client.operate(OperatorAction.FREEZE, "fees")
+
+    for _ in range(2):
+        outcomes = client.create_transfers(recipes.reversals(payees))
+        refusals = {position: (outcome.reason or outcome.result).wire_name for position, outcome in outcomes.refused()}
+        assert refusals == {2: "exceeds_reversible_amount", 3: "debit_account_frozen"}
+    client.operate(OperatorAction.UNFREEZE, "fees")
+    outcomes = client.create_transfers(recipes.reversals(payees, attempt=2))
+
+    assert [outcome.is_ok for outcome in outcomes] == [False, False, False, True]
+    assert balances(client, "ann", "shop", "fees") == [0, 0, 0]
+
+
+def test_a_migration_takes_rows_with_equal_times_and_rows_that_were_committed_late():
+    noon = 1_704_110_400 * 10**9
+    ann = Account("ann", "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, timestamp=noon)
+    rounds = [
+        [Transfer("spent", "ann", "bank", 70, timestamp=noon), ann, Account("bank", "EUR", timestamp=noon)],
+        [
+            Transfer("late", "bank", "ann", 100, timestamp=noon - 1),
+            Transfer("next", "ann", "bank", 5, timestamp=noon + 9),
+        ],
+    ]
+    times = [0]
+    with InMemoryClient() as client:
+        for rows in rounds:
+            for row in recipes.as_imported(rows, after=times[-1]):
+                assert client.create(from_json(to_json(row)))
+                times.append(row.timestamp)
+
+        assert client.create(Transfer("live", "ann", "bank", 25))
+        assert balances(client, "ann") == [0]
+    assert [time - noon for time in times[1:]] == [0, 1, 2, 3, 9]
+
+
+def test_the_refusal_of_an_import_says_that_an_ordinary_account_or_payment_has_shut_it_out():
+    noon = 1_704_110_400 * 10**9
+    rows = [*(Account(name, "EUR", timestamp=noon) for name in "abc"), Transfer("old", "a", "b", 1, timestamp=noon)]
+    *accounts, shut_out, payment = recipes.as_imported(rows, after=0)
+    with InMemoryClient() as client:
+        assert client.create_accounts(accounts)
+        assert client.create(Account("fees", "EUR"))
+        assert client.create(Transfer("live", "a", "b", 1))
+
+        for row in (shut_out, payment):
+            sentence = client.create(row).sentence
+            assert "without IMPORTED" in sentence
+            assert "import into a new ledger" in sentence
 
 
 def test_overlapping_schedulers_pay_each_instalment_once(client):

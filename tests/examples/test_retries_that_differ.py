@@ -1,6 +1,5 @@
 """No example of the manual calls an order unpaid because its id already has a payment, or retries for ever."""
 
-
 import pytest
 
 from raftpay import Account, Client, OutcomeUnknown, Refused, Transfer
