@@ -19,6 +19,7 @@ from raftpay.outbox.recording import BatchReport, EntryAnswer, Recorder
 from raftpay.outbox.recovery import LossRecovery
 from raftpay.outbox.sending import Sender
 from raftpay.outbox.store import OutboxStore, SqlAdapter, json_text, log, result_of
+from raftpay.outbox.tracing import current_traceparent
 from raftpay.outbox.waiting import AsyncSignal, SharedWaits, WakeSignal
 from raftpay.outbox.worker import OutboxWorker, RoundProgress
 
@@ -153,6 +154,7 @@ class AsyncOutboxBase[Tx](_Base[Tx, Awaitable[None], AsyncClient]):
         handler = then.__name__ if then else ""
         entry = OutboxEntry(0, check_key(key), kind, request.id, body, handler, json_text(data), time.time_ns())
         values = {name: getattr(entry, name) for name in ("key", "kind", "request_id", "body", "handler")}
+        values["traceparent"] = current_traceparent()
         ((number,),) = await self._store.execute(
             tx, statements.ADD, **values, data=entry.data_json, needs=needs and needs.number, now=entry.added_at
         )

@@ -30,6 +30,7 @@ from raftpay.outbox.binding import AnyClient, LedgerBinding
 from raftpay.outbox.entries import Freeze, OutboxEntry, OutboxError, Request, State, transfers_in
 from raftpay.outbox.recording import BatchReport, EntryAnswer, Recorder
 from raftpay.outbox.store import OutboxStore, result_of
+from raftpay.outbox.tracing import linked_to
 
 # The most entries that share a request to the ledger and a transaction.
 BATCH: Final = 200
@@ -51,6 +52,7 @@ class ReadRows(Struct, frozen=True):
     entries: each row that was asked for, by its number. heads: the first waiting entry of each key, by that key.
     needed: the state of the entry that each row needs, by the row's number. It is None if that entry is gone.
     ledger_id, lineage: where to send them. Both are None if the outbox is paused, or has never reached a ledger.
+    traceparents: the span that added each row, if there was one, by the row's number.
     """
 
     entries: dict[int, OutboxEntry]
@@ -58,6 +60,7 @@ class ReadRows(Struct, frozen=True):
     needed: dict[int, State | None]
     ledger_id: str | None
     lineage: str | None
+    traceparents: dict[int, str | None]
 
 
 class _Round(Struct, frozen=True):
@@ -96,16 +99,21 @@ class Sender[Tx]:
     async def read(self, tx: Tx, wanted: Sequence[tuple[int, str]]) -> ReadRows:
         """Read the rows with these numbers, and the first waiting row of each of these keys."""
         rows = await self._store.execute(tx, statements.READ, rows=wanted)
-        entries = {row[0]: OutboxEntry(*row[:-3]) for row in rows}
+        entries = {row[0]: OutboxEntry(*row[:-4]) for row in rows}
         heads: dict[str, OutboxEntry] = {}
         for entry in entries.values():
             if entry.state == "waiting":
                 heads.setdefault(entry.key, entry)
         ledger_id, lineage = rows[0][-2:] if rows else (None, None)
-        return ReadRows(entries, heads, {row[0]: row[-3] for row in rows}, ledger_id, lineage)
+        traceparents = {row[0]: row[-4] for row in rows}
+        return ReadRows(entries, heads, {row[0]: row[-3] for row in rows}, ledger_id, lineage, traceparents)
 
     async def process(self, entries: Sequence[OutboxEntry], read: ReadRows, ends_s: float) -> BatchReport:
         """Send these heads of their keys, and record what becomes of them."""
+        with linked_to(read.traceparents[entry.number] for entry in entries):
+            return await self._process(entries, read, ends_s)
+
+    async def _process(self, entries: Sequence[OutboxEntry], read: ReadRows, ends_s: float) -> BatchReport:
         assert read.ledger_id is not None
         assert read.lineage is not None
         round_ = _Round(read.ledger_id, read.lineage, ends_s, BatchReport())

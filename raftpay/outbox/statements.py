@@ -65,12 +65,14 @@ FORGET_OTHER_LEDGER: Final = """UPDATE raftpay_outbox
 
 # Adding and sending.
 
-ADD: Final = f"""INSERT INTO raftpay_outbox (key, kind, request_id, body, handler, data, needs, ledger_time, {_NEW})
-    VALUES (:key, :kind, :request_id, :body, :handler, :data, :needs, 0, {_NEW_VALUES}) RETURNING number"""
+ADD: Final = f"""INSERT INTO raftpay_outbox (key, kind, request_id, body, handler, data, needs, traceparent,
+        ledger_time, {_NEW})
+    VALUES (:key, :kind, :request_id, :body, :handler, :data, :needs, :traceparent, 0, {_NEW_VALUES})
+    RETURNING number"""
 ONE: Final = f"SELECT {ENTRY} FROM raftpay_outbox WHERE number = :number"
 # Takes pairs of a number and a key. Returns those rows, and the first waiting row of each key. Each comes with the
 # state of the entry that it needs, and with the ledger to send it to, unless nothing may be sent.
-READ: Final = f"""SELECT {ENTRY},
+READ: Final = f"""SELECT {ENTRY}, traceparent,
         CASE WHEN needs IS NULL THEN 'done'
             ELSE (SELECT n.state FROM raftpay_outbox n WHERE n.number = r.needs AND n.number < r.number) END,
         s.ledger_id, s.lineage

@@ -1,0 +1,48 @@
+"""Links the sending of a request to the span that added it, which may have ended long ago in another process."""
+
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from itertools import batched
+from typing import Final
+
+from raftpay.client.tracing import provider, tracer
+
+# By default the SDK drops the links of a span beyond this number, and a batch may have more entries.
+_LINKS_MAX: Final = 128
+
+
+def current_traceparent() -> str | None:
+    """Return the current span as a W3C `traceparent`, or None if there is none."""
+    if provider() is None:
+        return None
+    from opentelemetry.trace.propagation import tracecontext  # noqa: PLC0415 - only a program with a provider has it
+
+    headers: dict[str, str] = {}
+    tracecontext.TraceContextTextMapPropagator().inject(headers)
+    return headers.get("traceparent")
+
+
+@contextmanager
+def linked_to(traceparents: Iterable[str | None]) -> Iterator[None]:
+    """Run the block in a span that links to these. With too many links for one span, several are nested."""
+    if provider() is None:
+        yield
+        return
+    from opentelemetry import trace  # noqa: PLC0415 - only a program with a provider has it
+    from opentelemetry.trace.propagation import tracecontext  # noqa: PLC0415
+
+    extract = tracecontext.TraceContextTextMapPropagator().extract
+    adders = [trace.get_current_span(extract({"traceparent": text})) for text in dict.fromkeys(traceparents) if text]
+    links = [trace.Link(context) for span in adders if (context := span.get_span_context()).is_valid]
+    with ExitStack() as spans:
+        for part in batched(links, _LINKS_MAX, strict=False):
+            # A database's error may quote a request, so no exception is recorded.
+            span = tracer().start_as_current_span(
+                "process raftpay_outbox",
+                kind=trace.SpanKind.CONSUMER,
+                links=part,
+                record_exception=False,
+                set_status_on_exception=False,
+            )
+            spans.enter_context(span)
+        yield

@@ -1,0 +1,32 @@
+"""The span in which a worker sends a request links to the span that added it."""
+
+from raftpay import Transfer
+from tests.outbox.setups import only
+from tests.spans import span_of_application
+
+
+def add_in_a_span(app, id_):
+    with span_of_application("checkout"):
+        app.add(Transfer(id_, "bank", "shop", 1))
+
+
+def test_a_payment_is_made_within_a_span_that_links_to_the_one_that_added_it(app, spans):
+    add_in_a_span(app, "a")
+    app.add(Transfer("without-a-span", "bank", "shop", 1))
+
+    assert app.work() == ["a done", "without-a-span done"]
+
+    (checkout,), (sending,), (call,) = map(spans, ("checkout", "process raftpay_outbox", "create_transfers"))
+    assert [link.context.span_id for link in sending.links] == [checkout.context.span_id]
+    assert call.parent == sending.context
+
+
+@only("blocking")
+def test_no_link_of_a_large_batch_is_dropped(app, spans):
+    for number in range(130):
+        add_in_a_span(app, f"t{number}")
+
+    app.work()
+
+    linked = {link.context.span_id for span in spans("process raftpay_outbox") for link in span.links}
+    assert linked == {span.context.span_id for span in spans("checkout")}
