@@ -20,7 +20,7 @@ from raftpay.gateway.api.cluster import ActivityParams
 from raftpay.gateway.handlers import ApiInput
 from raftpay.gateway.problems import problem
 from raftpay.gateway.routes import ApiCall, Route, route
-from raftpay.local.cluster import LocalCluster
+from raftpay.local.cluster import FORCE_ADVICE, LocalCluster
 from raftpay.local.control import ControlRequest, send
 from raftpay.local.sickness import USUAL
 from raftpay.local.timeline import ACTION, ClusterEvent, TimelineReader, record_action
@@ -127,7 +127,7 @@ class DashboardTester:
         except ConfigError as error:
             raise problem("field", str(error), field="node") from error
         except LocalClusterError as error:
-            raise problem("outcome_unknown", str(error)) from error
+            raise problem("outcome_unknown", str(error).replace(FORCE_ADVICE, "")) from error
         return TesterAction(asked_s, message)
 
     def _send(self, order: NodeOrder) -> str:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from selenium import webdriver
 from selenium.common import JavascriptException, StaleElementReferenceException
+from selenium.webdriver import Keys
 from selenium.webdriver.common.by import By
 from selenium.webdriver.support.wait import WebDriverWait
 
@@ -126,9 +127,14 @@ class Browser(webdriver.Firefox):
     def order(self, node: str, action: str) -> None:
         if self.one(f'[data-node="{node}"] .faults').get_attribute("open") is None:
             self.one(f'[data-node="{node}"] .faults summary').click()
-        self.one(
+        button = self.one(
             f'[data-node="{node}"] [data-action="{action}"]:not([aria-busy="true"], [aria-disabled="true"])'
-        ).click()
+        )
+        button.click()
+        if action == "wipe":
+            assert button.text == "Really wipe?"
+            # A second click so soon would count as a double click.
+            button.send_keys(Keys.ENTER)
 
     def number(self, selector: str) -> int:
         """Waits until there is one."""

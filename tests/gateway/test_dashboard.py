@@ -7,6 +7,7 @@ import re
 import shutil
 import signal
 import subprocess
+from datetime import UTC, datetime, timedelta
 from urllib.parse import quote, urlencode
 
 import pytest
@@ -15,15 +16,18 @@ from selenium.webdriver.common.by import By
 
 from bench.traffic.proxies import proxy
 from raftpay import Account, AccountFlag, AsyncClient, Client, OperatorAction
+from raftpay.config import render_local
 from raftpay.gateway import server
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.local.cluster import LocalCluster
-from raftpay.local.ports import free_ports
+from raftpay.local.ports import free_pairs, free_ports
 from raftpay.protocol import Operations, RelayRequest, Role, SteerRelayRequest
 from raftpay.protocol.relays import RelayProgress, RelayReport
+from raftpay.testing import GatewayServer
 from raftpay_lab.drills import dashboard_routes
 from tests.campaigns.systemd import debian
 from tests.conftest import QUICK, own_cluster
+from tests.failover.commands import raftpay
 from tests.gateway.browser import Browser, raftpay_up
 from tests.gateway.card_business import fill
 from tests.gateway.web import certify, in_process, in_thread
@@ -282,9 +286,11 @@ def test_the_leader_can_be_slowed_without_its_name(up):
 
 
 def test_a_partition_and_a_lost_disk_are_seen_in_the_timeline(up, page):
+    old = page.leader()
     page.one("#cut-leader").click()
     page.wait_for_text("#node-list .quiet", "cannot reach")
     assert page.one("#verdict").get_attribute("data-tone") != "good"
+    page.wait_for_text("#sentence", f"{old} is cut off, and {page.leader(other_than=old)} leads.")
     page.wait_for_text('#events [data-kind="steps_down"]', "no majority answers")
     assert len(page.texts("#ring .blocked")) == 2
 
@@ -293,7 +299,8 @@ def test_a_partition_and_a_lost_disk_are_seen_in_the_timeline(up, page):
     page.order("n1", "wipe")
     page.wait_for_text('#events [data-kind="action"]', "n1 wiped")
     page.order("n2", "wipe")
-    page.wait_for_text("#order-note", "n2 was not wiped")
+    page.wait_for_text('[data-node="n2"] [role="alert"]', "n2 was not wiped")
+    assert "force" not in page.texts('[data-node="n2"] [role="alert"]')[0]
 
     page.order("n1", "start")
     page.wait_for_text("#rate .deed", "n1 started")
@@ -320,6 +327,7 @@ def test_a_failover_is_seen_and_the_page_says_when_the_cluster_has_ended(up, pag
     page.order(paused, "pause")
     page.wait_for_text(f'[data-node="{paused}"] .role', "paused")
     page.leader(other_than=paused)
+    page.wait_for_text("#findings", f"Resume {paused}, which is paused.")
     paid = page.number("#acknowledged")
     page.order(paused, "disk")
     page.wait_for_text(f'[data-node="{paused}"] .quiet', "fsync")
@@ -342,6 +350,8 @@ def test_a_failover_is_seen_and_the_page_says_when_the_cluster_has_ended(up, pag
     page.wait(lambda: web.get("/v1/tester")["load"]["wait_max_s"] > waited_s)
     page.order("n1", "start")
     page.wait_for_text("#sentence", "Payments have stopped")
+    page.one('#tabs [href="#holds"]').click()
+    page.wait(lambda: page.one("#advice").text.startswith("Start n2. Start n3."))
 
     process.send_signal(signal.SIGTERM)
     assert process.wait(90) == 0
@@ -474,6 +484,104 @@ def test_a_plain_gateway_has_no_buttons_and_says_that_its_cluster_does_not_answe
         assert not re.search(r"undefined|\[object", page.texts("main")[0])
 
 
+def test_an_empty_ledger_shows_the_accounts_of_a_load_and_then_its_result(page, tmp_path):
+    with raftpay_up(tmp_path / "data") as (web, _):
+        page.get(web.url)
+        page.wait_for_text("#ledger-body p", "There are no accounts yet")
+        assert page.number("#accounts") == 0
+
+        page.one("#load").click()
+        page.wait(lambda: page.number("#accounts"))
+        assert "no accounts" not in "".join(page.texts("#totals, #ledger-body"))
+        page.wait(lambda: page.number("#checked"))
+        page.one("#load").click()
+
+        page.wait_for_text("#load-note", "payments checked, none was lost or doubled.")
+        page.get("about:blank")
+
+
+def test_a_limited_token_sees_its_accounts_until_it_expires(page, secure_cluster, admin):
+    accounts = [Account(id_, "EUR", reference="oven") for id_ in ("bakery:till", "butcher:till")]
+    admin.create_accounts(accounts).raise_for_refusal()
+    token = admin.add_access("bakery", Role.PAYER, accounts="bakery:")
+    with in_thread(
+        GatewayOptions(secure_cluster.addresses, server.nodes_ca_of(secure_cluster.config.certificate))
+    ) as web:
+        page.get(web.url)
+        page.one("#sign-in input").send_keys(token, Keys.ENTER)
+        page.leader()
+
+        for view in ({"accounts": ""}, {"search": "oven"}, {"balances": ""}):
+            assert ledger(page, **view)[0][0] == "bakery:till"
+            assert "butcher" not in page.texts("#ledger-body")[0]
+        ledger(page, account="bakery:till")
+        assert page.texts("#ledger-body > p")[-1] == "No money has moved yet."
+
+        page.one("#sign-out").click()
+        field = page.one("#sign-in input")
+        brief = admin.add_access("brief", Role.READER, expires=datetime.now(UTC) + timedelta(seconds=5))
+        field.send_keys(brief, Keys.ENTER)
+        page.wait_for_text("#sign-in-error", "expired")
+        assert page.texts("#node-list li, #ledger td") == []
+
+
+def test_a_spare_is_named_and_no_crown_touches_a_label(page, tmp_path):
+    with LocalCluster(tmp_path, nodes=3, spares=2) as cluster, in_thread(GatewayOptions(cluster.addresses)) as web:
+        page.get(web.url)
+        page.leader()
+        page.wait(lambda: page.texts("#node-list .role")[3:] == ["spare", "spare"])
+        touched = page.execute_script("""
+            const boxes = (name) => [...document.querySelectorAll(name)].map((one) => one.getBoundingClientRect());
+            const touch = (a, b) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
+            document.querySelector("#ring .role").textContent = "follower";
+            for (const crown of document.querySelectorAll(".crown")) crown.style.fill = "gold";
+            return boxes(".crown").filter((crown) => boxes("#ring .role").some((role) => touch(crown, role))).length;
+        """)
+        assert touched == 0
+
+        cluster.kill("n5")
+
+        page.wait_for_text('[data-node="n5"].down .quiet', "spare")
+        page.get("about:blank")
+
+
+def test_a_standby_is_calm_and_its_takeover_shows_the_loss(page, tmp_path):
+    target, standby = tmp_path / "target", tmp_path / "standby" / "cluster.toml"
+    target.mkdir()
+    standby.parent.mkdir()
+    settings = f'{QUICK}[backup]\ntarget = "{target.as_uri()}"\nlease_s = 2\n'
+    with LocalCluster(tmp_path / "old", nodes=1, settings=settings) as old:
+        old.wait_ready()
+        raftpay("backup", "now", "--config", str(old.config_path), "--to", target.as_uri())
+        nodes = render_local(cluster_id=old.config.cluster_id, ports=free_pairs(1))
+        standby.write_text(f'{nodes}{QUICK}[standby]\nsource = "{target.as_uri()}"\n')
+        raftpay("restore", "--config", str(standby), "--from", target.as_uri())
+        with LocalCluster(standby.parent) as new, in_thread(GatewayOptions(new.addresses)) as web:
+            page.get(web.url)
+            page.wait_for_text('[data-tone="good"] #subline', "It is a standby, and takes no payments.")
+
+            old.kill_all()
+            with Client(new.addresses, deadline_s=60) as client:
+                client.take_over(accepts_loss=True)
+                page.wait_for_text('[data-tone="bad"] #advice', "raftpay admit")
+            raftpay("admit", "--config", str(standby), "--yes")
+
+            page.wait_for_text('[data-tone="loss"] #advice', "raftpay reconcile")
+            assert "loss of payments" in page.texts("#sentence")[0]
+            page.get("about:blank")
+
+
+def test_a_webhook_that_nobody_receives_is_shown_with_its_error(page, processes, tmp_path):
+    with GatewayServer(tmp_path) as gateway, Client(gateway.addresses, deadline_s=60) as client:
+        client.create_account(Account("ann", "EUR")).raise_for_refusal()
+        gateway.send_webhooks_to(f"http://127.0.0.1:{free_ports(1)[0]}/")
+        page.get(gateway.url)
+
+        page.wait(lambda: page.texts("#endpoints .bad") and page.texts("#endpoints td")[-1])
+        assert page.one("#relays-title").text == "Webhooks and NATS"
+        page.get("about:blank")
+
+
 # ---- support and finance
 
 
@@ -568,9 +676,9 @@ def test_an_account_lists_its_expired_holds_and_what_is_held_in_its_favour(busin
     page.get(business.url)
     page.wait(lambda: business.get("/v1/transfers/auth-18")["pending_status"] == "expired")
 
-    holds = {row[1]: row[2] for row in ledger(page, account="settlement:cards") if row[2].startswith("hold")}
+    holds = {row[1]: row[4] for row in ledger(page, account="settlement:cards") if row[4].startswith("hold")}
 
-    assert holds == {"auth-18": "hold, 9.00 captured, expired", "auth-17": "hold, 30.00 captured, open"}
+    assert holds == {"auth-18": "hold, 9.00 captured, expired", "auth-17": "hold, 30.00 captured, 90.00 still held"}
     assert figures_of(page)["Held in its favour"] == "90.00 EUR"
 
 
@@ -635,7 +743,7 @@ def test_a_payment_is_told_from_its_hold_to_its_refund(business, page):
     page.get(business.url)
     page.wait(lambda: business.get("/v1/transfers/auth-18")["pending_status"] == "expired")
     assert [(row[1], *row[-2:]) for row in ledger(page, holds="")] == [("auth-17", "30.00", "90.00 EUR")]
-    assert [row[2] for row in ledger(page, search="Hotel Lindenhof")][-1] == "hold, 30.00 captured, open"
+    assert [row[2] for row in ledger(page, search="Hotel Lindenhof")][-1] == "hold, 30.00 captured, 90.00 still held"
 
     ledger(page, payment="refund-17")
     assert page.texts(".story .step") == [
@@ -652,3 +760,61 @@ def test_a_payment_is_told_from_its_hold_to_its_refund(business, page):
 
     ledger(page, search="auth-19")
     assert page.texts(".declined code")[0] == "exceeds_credits"
+
+
+def test_an_adjusted_hold_is_shown_as_it_is_now_however_many_payments_follow(business, page):
+    business.make("/v1/accounts/z:guest", currency="EUR")
+    payment = {"debit_account": "z:guest", "credit_account": "assets:bank", "amount": "1000"}
+    business.make("/v1/holds/room", **payment)
+    assert business("POST", "/v1/holds/room/adjust", {"total": "25000"}, Idempotency_Key="longer").status == 201
+    batch = {"transfers": [payment | {"id": f"guest-{number}"} for number in range(260)]}
+    assert business("POST", "/v1/batches", batch)["refused"] == 0
+    today = business.get("/v1/clock")["today"]
+    page.get(business.url)
+
+    first = ledger(page, account="z:guest")[0]
+    assert (first[1], first[-1]) == ("room", "250.00 EUR")
+    assert ledger(page, search="room")[0][-1] == "250.00 EUR"
+    last = ledger(page, account="z:guest", **{"from": today})[-1]
+    assert (last[1], last[4], last[-2]) == ("room", "hold, open", "(-250.00)")
+    assert business("POST", "/v1/holds/room/void", {}, Idempotency_Key="left").status == 201
+
+
+def test_an_open_month_begins_with_the_balance_at_which_the_closed_one_ends(business, page):
+    page.get(business.url)
+    closed_through = business.get("/v1/period")["closed_through"]
+    first_open = (datetime.fromisoformat(closed_through) + timedelta(days=1)).date()
+
+    ledger(page, account="customers:de:ann", to=closed_through)
+    closing = figures_of(page)["Closing balance"]
+    ledger(page, account="customers:de:ann", **{"from": str(first_open), "to": "2099-01-31"})
+
+    assert figures_of(page)["Opening balance"] == closing
+    assert ledger(page, balances="customers:de:ann", at="30.11.2025")[-1][-1] == "1,245.10 EUR"
+
+
+def test_a_click_on_the_open_tab_reads_it_again(business, page):
+    page.get(business.url)
+    page.one('#tabs [href="#accounts"]').click()
+    rows_of(page)
+    business.make("/v1/accounts/z:late", currency="EUR")
+
+    page.one('#tabs [href="#accounts"]').click()
+
+    page.wait_for_text("#ledger td", "z:late")
+
+
+def test_a_phone_has_tabs_for_a_finger_and_keeps_the_digits_of_a_sum_together(business, page):
+    page.get(business.url)
+    ledger(page, balances="")
+
+    with on_a_phone(page):
+        lines = page.execute_script("""
+            const [name, ...cells] = document.querySelector(".tree tbody tr").querySelectorAll("td > bdi");
+            name.textContent = "a-group-with-a-long-name-".repeat(2);
+            cells.at(-1).textContent = "90,071,992,547,409.93";
+            const range = document.createRange();
+            range.selectNodeContents(cells.at(-1));
+            return range.getClientRects().length;
+        """)
+        assert (lines, page.one("#tabs a").rect["height"] >= 44) == (1, True)

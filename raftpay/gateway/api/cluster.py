@@ -64,6 +64,8 @@ class ClusterView(Struct):
     nodes: list[NodeView]
     relays: Annotated[list[EndpointInfo], Meta(description="The endpoints of all relays.")]
     open_losses: Annotated[list[LossView], Meta(description="The oldest first. Repeats need one.")]
+    is_standby: Annotated[bool, Meta(description="It follows another cluster's backup, and takes no payments.")] = False
+    caller_accounts: Annotated[str, Meta(description="The prefix to which your token is limited, or empty.")] = ""
 
 
 class ActivityParams(ApiInput, frozen=True):
@@ -153,6 +155,8 @@ async def get_cluster(call: ApiCall) -> ClusterView:
         nodes=[_node_view(node, newest.commit_index) for node in nodes],
         relays=newest.relays,
         open_losses=_open_losses(newest),
+        is_standby=newest.following is not None,
+        caller_accounts=newest.caller_accounts,
     )
 
 

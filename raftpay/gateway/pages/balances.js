@@ -1,8 +1,8 @@
 // The tree of balances. Every branch is read from the position of the first answer, so that the parts add up.
 
 import { count, element, money, table } from "./elements.js";
-import { LONG_TIMEOUT_S, ask } from "./gateway.js";
-import { action, amount, byField, field, filters, isDay, isInternal, link, quiet, readCalendar, saving, withQuery } from "./records.js";
+import { LONG_TIMEOUT_S, ask, ownPrefix } from "./gateway.js";
+import { action, amount, byField, field, filters, isInternal, link, namesDay, quiet, readCalendar, saving, withQuery } from "./records.js";
 
 const COLUMNS = { Group: "id", Accounts: "number", Debits: "number", Credits: "number", Held: "number", Balance: "number" };
 const DEPTH_MAX = 64;
@@ -51,7 +51,8 @@ async function branch(when, prefix, level, cursor) {
   return [...rows, more];
 }
 
-export async function* balances(prefix, { at, by }) {
+export async function* balances(typedPrefix, { at, by }) {
+  const prefix = typedPrefix || (await ownPrefix());
   const { month, dating, note, zone } = await readCalendar();
   const atField = field(`At a day's end, or a time (${zone})`, "at", at, { placeholder: "YYYY-MM-DD hh:mm" });
   const form = filters(
@@ -61,15 +62,15 @@ export async function* balances(prefix, { at, by }) {
     link("balances", prefix, { at: month(1).to, by }, "End of last month"),
   );
   yield form;
-  const total = await sums({ prefix, at, ...dating(at, by) }).catch((failure) => {
+  const total = await sums({ prefix, at, ...dating(by, at) }).catch((failure) => {
     if (failure.status === 403) failure.message += ". Enter its prefix above.";
     throw failure;
   });
   yield note(total);
   if (!total.items.length) return yield quiet(`There ${at ? "were" : "are"} no accounts ${prefix ? "that begin like this" : "yet"}.`);
-  const when = { at, ...dating(at, by), position: total.position };
+  const when = { at, ...dating(by, at), position: total.position };
   const file = (label, depthOf) => saving(`${label} as CSV`, (typed) => {
-    const asked = { prefix: typed.balances ?? "", at: typed.at, ...dating(typed.at, typed.by) };
+    const asked = { prefix: typed.balances ?? "", at: typed.at, ...dating(typed.by, typed.at) };
     // While the fields are unchanged, the file has the figures that are shown.
     const position = asked.prefix === prefix && asked.at === at && asked.by === when.by && when.position;
     return [withQuery("v1/balances.csv", { ...asked, position, depth: depthOf(asked.prefix) }), `${label} ${asked.prefix} ${asked.at ?? "now"}.csv`];
@@ -80,5 +81,5 @@ export async function* balances(prefix, { at, by }) {
   whole.className = "tree";
   whole.tBodies[0].append(...(await branch(when, prefix, 0)), ...totals);
   yield whole;
-  yield quiet(`A balance is credits less debits. All figures are of ${at ? `${isDay(at) ? "the end of " : ""}${at}` : "one instant"}.`);
+  yield quiet(`A balance is credits less debits. All figures are of ${at ? `${namesDay(at) ? "the end of " : ""}${at}` : "one instant"}.`);
 }

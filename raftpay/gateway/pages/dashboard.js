@@ -3,10 +3,10 @@
 import { drawCharts, startCharts } from "./charts.js";
 import { byId, clock, count, element, money, show, span, table, withCode, write } from "./elements.js";
 import { Failure, ask, repeat, signIn, signOut } from "./gateway.js";
-import { reopenAfterOutage, startLedger } from "./ledger.js";
+import { reopenAfterOutage, reopenIfWithoutAccounts, startLedger } from "./ledger.js";
 import { drawNodes } from "./nodes.js";
 import { explained } from "./records.js";
-import { drawTester, harmOf, startTester } from "./tester.js";
+import { adviceOf, cutOffNodes, drawTester, harmOf, startTester } from "./tester.js";
 import { drawTimeline } from "./timeline.js";
 
 const PAUSE_S = 0.7;
@@ -20,6 +20,14 @@ const FRESH_S = 6;
 const state = { seen: null, failure: null, testing: null, isUnbalanced: false, accounts: 0 };
 const openedAt = Date.now();
 const windowSeconds = () => Number(byId("window").value);
+
+// The doctor needs some seconds to be sure of a partition, whereas the tester knows it at once.
+function verdictOnCut(cluster, testing, time) {
+  const alone = cutOffNodes(testing);
+  const cut = alone.length ? `${alone.join(" and ")} ${alone.length > 1 ? "are" : "is"} cut off` : testing.cuts[0].join(" cannot reach ");
+  if (cluster.takes_payments && !alone.includes(cluster.leader)) return ["warn", `${cut}, and ${cluster.leader} leads.`, `It takes payments. ${time}`];
+  return ["bad", `${cut}, and no node leads a majority yet.`, `Payments wait for a leader. ${time}`];
+}
 
 // The tone, the sentence, and the line below it.
 function verdict() {
@@ -38,19 +46,23 @@ function verdict() {
   if (state.isUnbalanced) return ["loss", "The ledger does not balance.", `Stop payments, and run raftpay check. ${time}`];
   const isUnapplied = cluster.leader === null && cluster.nodes.some((node) => node.last_index > node.applied_index);
   const journal = isUnapplied ? "A node has yet to apply its journal, so the counts may be too low until there is a leader. " : "";
-  if (!cluster.takes_payments) return ["bad", diagnosis.summary, `It takes no payments. ${journal}${time}`];
   const harm = harmOf(testing?.load);
-  if (harm?.lost || harm?.doubled) return ["loss", `The load's check has failed: ${count(harm.lost)} lost, ${count(harm.doubled)} doubled.`, time];
+  const isHarmed = harm?.lost || harm?.doubled;
+  if (testing?.cuts.length && !diagnosis.findings.length && !isHarmed) return verdictOnCut(cluster, testing, time);
+  if (cluster.is_standby && cluster.leader !== null) {
+    return [diagnosis.findings.length || diagnosis.pending.length ? "warn" : "good", diagnosis.summary, `It is a standby, and takes no payments. ${time}`];
+  }
+  if (!cluster.takes_payments) return ["bad", diagnosis.summary, `It takes no payments. ${journal}${time}`];
+  if (isHarmed) return ["loss", `The load's check has failed: ${count(harm.lost)} lost, ${count(harm.doubled)} doubled.`, time];
   const loss = diagnosis.findings.find((one) => one.condition === "loss_open");
   if (loss) return ["loss", diagnosis.summary, `${loss.effect} ${time}`];
   const critical = diagnosis.findings.find((one) => one.is_critical);
   if (critical) return ["warn", diagnosis.summary, `${critical.effect} ${time}`];
   const isBehind = cluster.nodes.some((node) => node.catch_up);
   const tone = diagnosis.findings.length || diagnosis.pending.length || isBehind ? "warn" : "good";
-  // The doctor needs some seconds to be sure of a partition. These two signs come at once.
+  // The doctor needs some seconds to be sure of a partition. This sign comes at once.
   const term = cluster.nodes.find((node) => node.name === cluster.leader)?.term;
   const stray = cluster.nodes.find((node) => node.term < term);
-  if (tone === "good" && testing?.cuts.length) return ["warn", `The network is cut: ${testing.cuts[0].join(" cannot reach ")}.`, time];
   if (tone === "good" && stray) return ["warn", `${stray.name} has not heard from the leader ${cluster.leader}.`, `It takes payments. ${time}`];
   return [tone, diagnosis.summary, `It takes payments. ${time}`];
 }
@@ -68,7 +80,7 @@ function findingCard(key, finding, isPending) {
   findingCards.set(key, parts);
   const since = finding.since_s ? `since ${clock(finding.since_s)}` : "";
   show(parts.title, finding.title, " ", element("span", { class: "quiet" }, since));
-  const advice = isPending ? "It may be a restart or an election." : finding.advice;
+  const advice = isPending ? "It may be a restart or an election." : adviceOf(finding, state.testing);
   show(parts.text, element("p", {}, ...withCode(`${finding.evidence} ${finding.effect}`)), element("p", { class: "quiet" }, ...withCode(advice)));
   show(parts.reasons, ...finding.explanation.map((line) => element("li", {}, line)));
   parts.reasons.parentNode.hidden = isPending || !finding.explanation.length;
@@ -104,6 +116,10 @@ function draw() {
   document.body.classList.toggle("stale", !isKnown);
   write(byId("sentence"), sentence);
   write(byId("subline"), subline);
+  // The findings are far down, and only on one tab. The first is the most urgent.
+  const findings = ["bad", "loss"].includes(tone) && !state.isUnbalanced ? state.seen.diagnosis.findings : [];
+  const urgent = tone === "loss" ? findings.find((one) => one.condition === "loss_open") : findings[0];
+  show(byId("advice"), ...(urgent ? withCode(adviceOf(urgent, state.testing)) : []));
   document.title = { good: "raftpay", warn: "Needs attention · raftpay", loss: "Needs attention · raftpay", bad: "No payments · raftpay", unknown: "No answer · raftpay" }[tone];
   drawTester(state.testing);
   drawTimeline(state.testing);
@@ -114,7 +130,8 @@ function draw() {
   drawRelays(cluster.relays);
   drawCharts({ activity, names: cluster.nodes.map((node) => node.name), testing: state.testing, seconds: windowSeconds(), isKnown });
   if (cluster.id !== null) write(byId("cluster-id"), cluster.id);
-  for (const name of ["accounts", "transfers", "holds"]) write(byId(name), count(cluster[name]));
+  // The nodes count the whole ledger, which says nothing about the accounts of a limited token.
+  for (const name of ["transfers", "holds"]) write(byId(name), count(cluster.caller_accounts ? null : cluster[name]));
   const noBackup = cluster.id === null ? "–" : "no backup";
   write(byId("backup"), cluster.backup_age_s === null ? noBackup : span(cluster.backup_age_s));
 }
@@ -144,8 +161,13 @@ async function askTester() {
 
 async function askTotals() {
   try {
-    const { items } = await ask("v1/trial-balance");
-    state.accounts = items.reduce((sum, line) => sum + line.accounts, 0);
+    // raftpay's own accounts have no currency, and no money.
+    const isOwn = (line) => line.currency === "XXX" && [line.debits_posted, line.credits_posted, line.debits_pending, line.credits_pending].every((sum) => sum === "0");
+    const items = (await ask("v1/trial-balance")).items.filter((line) => !isOwn(line));
+    const accounts = items.reduce((sum, line) => sum + line.accounts, 0);
+    if (accounts && accounts !== state.accounts) reopenIfWithoutAccounts();
+    state.accounts = accounts;
+    write(byId("accounts"), count(accounts));
     state.isUnbalanced = items.some((line) => !line.is_balanced);
     const { whole, add } = table({ Currency: "", Accounts: "number", Debits: "number", Credits: "number", Held: "number", Balanced: "number" });
     for (const line of items) {
@@ -159,6 +181,7 @@ async function askTotals() {
     const why = failure.status === 403 ? "Your token may not see the totals." : `The totals are unknown. ${explained(failure)}`;
     show(byId("totals"), element("p", { class: "quiet" }, why));
     write(byId("totals-time"), "");
+    write(byId("accounts"), count(null));
     return failure.status !== 403;
   }
   return true;

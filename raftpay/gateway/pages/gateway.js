@@ -49,6 +49,18 @@ export async function ask(path, options) {
   }
 }
 
+let prefix;
+
+// The prefix of the accounts to which the token is limited, or "".
+export async function ownPrefix() {
+  if (!sessionStorage.getItem(TOKEN)) return "";
+  if (prefix === undefined) {
+    const cluster = await ask("v1/cluster");
+    if (cluster.id !== null) prefix = cluster.caller_accounts;
+  }
+  return prefix ?? "";
+}
+
 // A plain link would go without the token. Nothing is saved unless the whole file has arrived.
 export async function download(path, name) {
   const href = URL.createObjectURL(await ask(path, { isFile: true, timeout_s: LONG_TIMEOUT_S }));

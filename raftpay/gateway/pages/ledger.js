@@ -2,9 +2,9 @@
 
 import { balances } from "./balances.js";
 import { byId, clock, element, money, write } from "./elements.js";
-import { report } from "./gateway.js";
+import { ownPrefix, report } from "./gateway.js";
 import { TRANSFERS, declined, holds, payment } from "./payments.js";
-import { amount, explained, fitsPath, isInternal, link, listing, pathOf, quiet, remarks, tryAsk, visit } from "./records.js";
+import { amount, explained, fitsPath, isInternal, link, listing, pathOf, quiet, remarks, statusOf, tryAsk, visit } from "./records.js";
 import { statement } from "./statement.js";
 
 const ID = /^[!-~]{1,64}$/;
@@ -17,7 +17,7 @@ const NOTHING_FOUND = [
 
 const ACCOUNTS = {
   columns: { Account: "id", Status: "", Reference: "text", Held: "number", Balance: "number" },
-  cells: (one) => [link("account", one.id), one.status, remarks(one), money(one.debits_pending, one.decimals), amount(one.balance, one)],
+  cells: (one) => [link("account", one.id), statusOf(one), remarks(one), money(one.debits_pending, one.decimals), amount(one.balance, one)],
 };
 
 async function transaction(id) {
@@ -40,7 +40,7 @@ function searches(typed) {
     return (await find(typed)) ?? find(text);
   };
   const by = (field) => ({
-    [`Accounts with this ${field}`]: () => exactOrTrimmed((value) => listing(ACCOUNTS, "v1/accounts", { [field]: value })),
+    [`Accounts with this ${field}`]: () => exactOrTrimmed(async (value) => listing(ACCOUNTS, "v1/accounts", { [field]: value, prefix: await ownPrefix() })),
     [`Transfers with this ${field}`]: () => exactOrTrimmed((value) => listing(TRANSFERS, "v1/transfers", { [field]: value, newest_first: true })),
   });
   return {
@@ -74,7 +74,10 @@ async function* search(text) {
 
 async function* allAccounts() {
   const complete = (items) => items.filter((one) => !isInternal(one.id, one.currency));
-  yield (await listing({ ...ACCOUNTS, complete }, "v1/accounts", {})) ?? quiet("There are no accounts yet.");
+  const prefix = await ownPrefix();
+  if (prefix) yield quiet("Your token is limited to the accounts that begin with ", element("code", {}, prefix), ".");
+  const list = await listing({ ...ACCOUNTS, complete }, "v1/accounts", { prefix });
+  yield list?.querySelector("td, .action:not([hidden])") ? list : element("p", { class: "quiet no-accounts" }, "There are no accounts yet.");
 }
 
 // By its key in the address: a view's title with and without a value, and its parts.
@@ -130,6 +133,10 @@ export function reopenAfterOutage() {
   if (isCutShort()) open({ takesFocus: false });
 }
 
+export function reopenIfWithoutAccounts() {
+  if (document.querySelector("#ledger-body > .no-accounts")) open({ takesFocus: false });
+}
+
 export function startLedger() {
   const form = byId("search");
   form.hidden = byId("tabs").hidden = false;
@@ -139,6 +146,8 @@ export function startLedger() {
     visit(text.trim() ? { search: text } : { accounts: "" });
   };
   window.onhashchange = (event) => open({ takesFocus: true, leftAddress: event.oldURL });
+  // A link to the present address causes no event of its own.
+  for (const tab of byId("tabs").children) tab.onclick = () => void (tab.href === location.href && open({ takesFocus: false }));
   byId("refresh").onclick = () => open({ takesFocus: false });
   open({ takesFocus: Boolean(location.hash) });
 }

@@ -53,6 +53,8 @@ function drawRing(nodes) {
     const { x, y } = places[index];
     const side = x < MIDDLE - 1 ? -1 : 1;
     const label = { x: side * (RADIUS + 13), "text-anchor": side < 0 ? "end" : "start" };
+    // In a crowded ring, the top node's labels make room for its neighbour's crown.
+    if (index === 0 && nodes.length > 3) label.transform = "translate(0 -22)";
     return shape(
       "g", { class: `node ${node.kind} ${node.colour}`, transform: `translate(${x} ${y})` },
       shape("circle", { class: "halo", r: RADIUS + 7 }),

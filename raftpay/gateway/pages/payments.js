@@ -13,14 +13,20 @@ const parties = (one) => [link("account", one.debit_account), link("account", on
 
 export const marks = (transfer) => (has(transfer, "forced") ? [" ", badge("forced", "warn")] : []);
 
-function kindOf(one) {
+export function kindOf(one) {
   if (has(one, "pending")) {
     const captured = isSome(one.captured) && `${money(one.captured, one.decimals)} captured`;
-    const state = { pending: "open", posted: !captured && "captured" }[one.pending_status] ?? one.pending_status;
+    const state = { pending: captured ? `${money(one.remaining, one.decimals)} still held` : "open", posted: !captured && "captured" }[one.pending_status] ?? one.pending_status;
     return ["hold", captured, state].filter(Boolean).join(", ");
   }
   const kinds = { adjust: "hold changed", post_pending: "capture", void_pending: "void", reversal: "refund" };
   return Object.entries(kinds).find(([flag]) => has(one, flag))?.[1] ?? "transfer";
+}
+
+// An open hold may have been adjusted since it was placed.
+function sumOf(one) {
+  if (has(one, "adjust")) return one.hold_total ?? "0";
+  return one.pending_status === "pending" && one.remaining ? String(BigInt(one.captured) + BigInt(one.remaining)) : one.amount;
 }
 
 // Only a lookup by id tells how much of a hold was captured.
@@ -34,10 +40,10 @@ async function withWholeHolds(items) {
 
 export const TRANSFERS = {
   columns: { "Time (UTC)": "time", Id: "id", Kind: "", From: "id", To: "id", Reference: "text", Amount: "number" },
-  cells: (one) => [time(one.time), link("payment", one.id), [kindOf(one), ...marks(one)], ...parties(one), remarks(one), amount(has(one, "adjust") ? (one.hold_total ?? "0") : one.amount, one)],
+  cells: (one) => [time(one.time), link("payment", one.id), [kindOf(one), ...marks(one)], ...parties(one), remarks(one), amount(sumOf(one), one)],
   complete: withWholeHolds,
 };
-const HOLDS = {
+export const OPEN_HOLDS = {
   columns: { "Placed (UTC)": "time", Id: "id", From: "id", To: "id", Reference: "text", "Expires (UTC)": "time", Captured: "number", "Still held": "number" },
   cells: (one) => [time(one.time), link("payment", one.id), ...parties(one), remarks(one), one.expires_at ? time(one.expires_at) : "never", money(one.captured, one.decimals), amount(one.remaining, one)],
 };
@@ -46,7 +52,7 @@ export async function* holds(account) {
   yield filters({ holds: "" }, [field("Account", "holds", account, { placeholder: "all" })]);
   // A mistyped id must not read as an account without holds.
   if (account) await ask(pathOf("accounts", account));
-  yield (await listing(HOLDS, "v1/holds", { account })) ?? quiet("No hold is open.");
+  yield (await listing(OPEN_HOLDS, "v1/holds", { account })) ?? quiet("No hold is open.");
 }
 
 export const declined = ({ result, sentence, iso_reason }) =>

@@ -11,6 +11,9 @@ const given = (query) => Object.fromEntries(Object.entries(query).filter(([, val
 // In a time, the gateway would not know whether + is a blank or begins an offset.
 export const withQuery = (path, query) => `${path}?${String(new URLSearchParams(given(query))).replaceAll("+", "%20")}`;
 export const isDay = (text) => /^\d{4}-\d\d-\d\d$/.test(text);
+// Whether the text has no time of day, zone or week. The gateway reads a day in many forms, such as 31.12.2026.
+export const namesDay = (text) => !/[:+]|\d[t_w]\d|-w|\dz$|utc|\d{4}-\d\d-\d\d \d/i.test(text);
+export const statusOf = ({ status, freeze_only }) => (freeze_only ? `${status} for ${freeze_only}` : status);
 export const link = (kind, id, more = {}, text = id) => element("a", { href: `#${new URLSearchParams({ [kind]: id, ...given(more) })}` }, text);
 export const quiet = (...text) => element("p", { class: "quiet" }, ...text);
 export const badge = (text, tone = "") => element("span", { class: `badge ${tone}` }, text);
@@ -102,7 +105,7 @@ export const field = (label, name, value, attributes) =>
   element("label", {}, label, element("input", { name, value: value ?? "", spellcheck: "false", autocapitalize: "off", ...attributes }));
 
 export function byField(by) {
-  const labels = { "": "Value date if closed", booking: "Booking", value: "Value date" };
+  const labels = { "": "Value date once a period is closed", booking: "Booking", value: "Value date" };
   const choice = element("select", { name: "by" }, ...Object.entries(labels).map(([value, label]) => new Option(label, value, by === value, by === value)));
   return element("label", {}, "Dated by", choice);
 }
@@ -136,8 +139,12 @@ export async function readCalendar() {
     zone,
     // The first and the last day of the month so many before this one.
     month: (before) => ({ from: day(-before, 1), to: day(1 - before, 0) }),
-    // Unless the reader has chosen, a view that ends on a closed day goes by value date, which gives the final figures.
-    dating: (last, by) => ({ by: by || (isDay(last) && closed_through && last <= closed_through ? "value" : "booking"), zone: "ledger" }),
+    // Once a period is closed, days go by value date unless the reader has chosen. That gives the final figures, and the
+    // open month begins with the balance at which the closed one ends.
+    dating(by, ...bounds) {
+      const named = bounds.filter(Boolean);
+      return { by: by || (closed_through && named.length && named.every(namesDay) ? "value" : "booking"), zone: "ledger" };
+    },
     // Says whether the first page of a statement or of sums is final.
     note({ is_final, notice }) {
       if (is_final) return quiet(badge("Final", "good"), ` By value date. ${summary}`);

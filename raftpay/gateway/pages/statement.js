@@ -1,9 +1,9 @@
-// One account: how it stands, and its statement and holds for a range of days.
+// One account: how it stands, and its latest activity, or its statement and holds for a range of days.
 
 import { element, money } from "./elements.js";
 import { Failure, ask } from "./gateway.js";
-import { TRANSFERS, marks } from "./payments.js";
-import { amount, byField, field, figures, filters, isDay, link, listing, nextPage, pathOf, quiet, readCalendar, remarks, saving, time, withQuery } from "./records.js";
+import { OPEN_HOLDS, kindOf, marks } from "./payments.js";
+import { amount, byField, field, figures, filters, isDay, link, listing, nextPage, pathOf, quiet, readCalendar, remarks, saving, statusOf, time, withQuery } from "./records.js";
 
 const LINES = {
   columns: { "Booked (UTC)": "time", Id: "id", Counterparty: "id", Reference: "text", "Value date": "time", Amount: "number", Balance: "number" },
@@ -13,17 +13,31 @@ const LINES = {
   ],
 };
 
-const HOLDS = { ...TRANSFERS, complete: (items) => TRANSFERS.complete(items.filter((one) => one.flags.includes("pending"))) };
+const ACTIVITY = {
+  columns: { "Booked (UTC)": "time", Id: "id", Counterparty: "id", Reference: "text", Kind: "", "Value date": "time", Amount: "number", Balance: "number" },
+  cells({ transfer, kind, amount, counterparty, balance }) {
+    const signed = `${amount.startsWith("-") || amount === "0" ? "" : "+"}${money(amount, transfer.decimals)}`;
+    return [
+      time(transfer.time), [link("payment", transfer.id), ...marks(transfer)], link("account", counterparty), remarks(transfer), kindOf(transfer), transfer.value_date ?? "",
+      // A hold does not change the balance.
+      kind === "hold" ? element("span", { class: "quiet" }, `(${signed})`) : signed, money(balance, transfer.decimals),
+    ];
+  },
+};
+
+const titled = (title, list) => (list ? [element("div", {}, element("h3", {}, title), list)] : []);
 
 // The address may have an instant, which a field for dates would not show.
 const dayField = (label, name, value) => field(label, name, value, { type: !value || isDay(value) ? "date" : "text" });
 
 function limitsOf(account) {
   const isOpen = account.status === "open";
-  const room = isOpen ? account.available && amount(account.available, account) : `nothing while it is ${account.status}`;
-  if (account.flags.includes("debits_must_not_exceed_credits")) return { Available: room, "Overdraft limit": amount(account.overdraft_limit, account) };
-  const limits = { Available: isOpen ? "no limit" : room };
-  return account.flags.includes("credits_must_not_exceed_debits") ? { ...limits, "May be paid in": room } : limits;
+  // A freeze of one direction leaves the other as it is.
+  const roomFor = (side, room) => (isOpen || (account.freeze_only && account.freeze_only !== side) ? room : `nothing while it is ${account.status}`);
+  const room = account.available && amount(account.available, account);
+  if (account.flags.includes("debits_must_not_exceed_credits")) return { Available: roomFor("debits", room), "Overdraft limit": amount(account.overdraft_limit, account) };
+  const limits = { Available: roomFor("debits", "no limit") };
+  return account.flags.includes("credits_must_not_exceed_debits") ? { ...limits, "May be paid in": roomFor("credits", room) } : limits;
 }
 
 export async function* statement(id, { from, to, by }) {
@@ -32,14 +46,15 @@ export async function* statement(id, { from, to, by }) {
   const { month, dating, note } = await readCalendar();
   function periodOf({ from, to, by }) {
     if (isDay(from) && isDay(to) && from > to) throw new Failure(400, "From is after Through: choose an earlier From, or a later Through.");
-    return { from, to, ...dating(to, by) };
+    return { from, to, ...dating(by, from, to) };
   }
   yield figures({
     "Balance now": amount(account.balance, account),
     Held: link("holds", id, {}, amount(account.debits_pending, account)),
     ...(account.credits_pending !== "0" && { "Held in its favour": link("holds", id, {}, amount(account.credits_pending, account)) }),
     ...limitsOf(account),
-    Status: account.status,
+    Status: statusOf(account),
+    ...(account.freeze_reason && { "Reason for the freeze": element("bdi", {}, account.freeze_reason) }),
   });
   yield element("p", { class: "text" }, ...remarks(account));
   const file = (label, route, suffix) =>
@@ -53,6 +68,11 @@ export async function* statement(id, { from, to, by }) {
     file("Download CSV", "statement.csv", "csv"),
     file("camt.053", "camt053", "xml"),
   );
+  if (!from && !to && by !== "value") {
+    yield* titled("Open holds", await listing(OPEN_HOLDS, "v1/holds", { account: id }));
+    const lines = await listing(ACTIVITY, `${path}/activity`, {});
+    return yield* lines ? titled("Activity, the latest first", lines) : [quiet("No money has moved yet.")];
+  }
   const period = periodOf({ from, to, by });
   // A period reads from its opening balance on. Without one, the latest lines matter most.
   const query = { ...period, newest_first: !from && period.by !== "value" };
@@ -64,6 +84,5 @@ export async function* statement(id, { from, to, by }) {
   }
   yield (await listing(LINES, `${path}/statement`, query, page)) ?? quiet(from || to ? "No money moved in this period." : "No money has moved yet.");
   // A hold moves no money, so the statement has no line for it.
-  const holds = await listing(HOLDS, `${path}/transfers`, { from, to, zone: period.zone, newest_first: true });
-  if (holds?.querySelector("td, .action:not([hidden])")) yield element("div", {}, element("h3", {}, "Holds, the latest first"), holds);
+  yield* titled("Holds, the latest first", await listing(ACTIVITY, `${path}/activity`, { from, to, zone: period.zone, holds_only: true }));
 }

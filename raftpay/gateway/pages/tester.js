@@ -11,15 +11,16 @@ let isLoadRunning = false;
 // Not `disabled`, which would take the focus away.
 const enable = (button, isEnabled) => button.setAttribute("aria-disabled", !isEnabled);
 
-// orderOf: gives the path and the body at the time of the click.
-function onClick(button, orderOf) {
+// orderOf: gives the path and the body at the time of the click, or nothing yet. note: says why the order failed.
+function onClick(button, orderOf, note = byId("order-note")) {
   button.onclick = async (event) => {
     // The second click of a double click would undo the first, or kill the next leader.
     if (event.detail > 1 || button.ariaDisabled === "true" || button.ariaBusy === "true") return;
-    const [path, body] = orderOf();
+    const [path, body] = orderOf() ?? [];
+    if (!path) return;
     button.ariaBusy = "true";
-    report(byId("order-note"), null);
-    await ask(path, { body, timeout_s: ORDER_TIMEOUT_S }).catch((failure) => report(byId("order-note"), failure));
+    report(note, null);
+    await ask(path, { body, timeout_s: ORDER_TIMEOUT_S }).catch((failure) => report(note, failure));
     await refresh();
     button.ariaBusy = "false";
   };
@@ -27,13 +28,31 @@ function onClick(button, orderOf) {
 }
 
 export function nodeButtons(node) {
+  const note = element("p", { class: "bad", role: "alert" });
+  // A wipe cannot be undone, so its button must be pressed a second time.
+  let isWipeAsked = false;
+  const wipeLabel = () => (isWipeAsked ? "Really wipe?" : "Wipe disk");
+  function askForWipe(button, isAsked) {
+    isWipeAsked = isAsked;
+    label(button, wipeLabel());
+  }
+  function label(button, text) {
+    button.ariaLabel = `${text} ${node}`;
+    write(button, text);
+  }
+  function orderOf(button) {
+    const { action } = button.dataset;
+    if (action === "wipe") askForWipe(button, !isWipeAsked);
+    return action === "wipe" && isWipeAsked ? null : ["v1/tester/node", { node, action }];
+  }
   const make = () => {
     const button = element("button", { type: "button" });
-    return onClick(button, () => ["v1/tester/node", { node, action: button.dataset.action }]);
+    button.onblur = () => void (button.dataset.action === "wipe" && askForWipe(button, false));
+    return onClick(button, () => orderOf(button), note);
   };
   const buttons = Array.from({ length: 10 }, make);
   const summary = element("summary", { "aria-label": `Faults of ${node}` }, "Faults");
-  const whole = element("details", { class: "faults" }, summary, element("p", { class: "orders" }, ...buttons));
+  const whole = element("details", { class: "faults" }, summary, element("p", { class: "orders" }, ...buttons), note);
   let wasAlive = true;
 
   function update(process) {
@@ -53,13 +72,12 @@ export function nodeButtons(node) {
       ["cut", "Cut off", true],
       ["cut-in", "Cut incoming", true],
       ["cut-out", "Cut outgoing", true],
-      ["wipe", "Wipe disk", true],
+      ["wipe", wipeLabel(), true],
     ];
-    offers.forEach(([action, label, isEnabled], index) => {
+    offers.forEach(([action, text, isEnabled], index) => {
       const button = buttons[index];
       button.dataset.action = action;
-      button.ariaLabel = `${label} ${node}`;
-      write(button, label);
+      label(button, text);
       enable(button, isEnabled);
     });
   }
@@ -71,11 +89,30 @@ function noteOf(load) {
   if (load.failure) return `The load has failed: ${load.failure}`;
   if (load.unchecked) return `The counts are from the last check: ${load.unchecked}.`;
   const refused = load.refused ? ` The ledger refused ${count(load.refused)}.` : "";
+  const harm = harmOf(load);
+  if (!load.is_running && harm) {
+    const result = harm.lost || harm.doubled ? `${count(harm.lost)} were lost, and ${count(harm.doubled)} doubled` : "none was lost or doubled";
+    return `The load has ended. Of ${count(load.count.judged)} payments checked, ${result}.${refused}`;
+  }
   return `Every acknowledged payment of this load is looked up in the ledger, and the balances must add up.${refused}`;
 }
 
 // A payment that was altered is lost as it was made.
 export const harmOf = (load) => load?.count && { lost: load.count.lost + load.count.altered, doubled: load.count.doubled };
+
+// Under `raftpay up`, the state of the processes tells exactly how to bring the nodes back.
+export function adviceOf(finding, testing) {
+  const isMeant = (node) => (finding.condition === "node_down" ? node.name === finding.node : finding.cause === "no_quorum");
+  const missing = (testing?.nodes ?? []).filter((node) => node.state !== "running" && isMeant(node));
+  const steps = missing.map(({ name, state }) => (state === "paused" ? `Resume ${name}, which is paused.` : `Start ${name}.`));
+  return steps.length ? `${steps.join(" ")} The button is under the node's Faults, on the tab Cluster.` : finding.advice;
+}
+
+// The nodes that cannot reach any other, or that none can reach.
+export function cutOffNodes({ nodes, cuts }) {
+  const isAlone = (name, end) => cuts.filter((cut) => cut[end] === name).length === nodes.length - 1;
+  return nodes.map((node) => node.name).filter((name) => isAlone(name, 0) || isAlone(name, 1));
+}
 
 export function drawTester(testing) {
   if (!testing) return;
