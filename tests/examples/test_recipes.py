@@ -152,7 +152,7 @@ def test_a_migration_takes_rows_with_equal_times_and_rows_that_were_committed_la
     with InMemoryClient() as client:
         for rows in rounds:
             for row in recipes.as_imported(rows, after=times[-1]):
-                assert client.create(from_json(to_json(row)))
+                assert client.create(row)
                 times.append(row.timestamp)
 
         assert client.create(Transfer("live", "ann", "bank", 25))
