@@ -155,7 +155,7 @@ def copy_account(account: AccountRecord, copy: Client) -> None:
     if account.overdraft_limit is not None:
         copy.operate(OperatorAction.FORCE_OVERDRAFT_LIMIT, id_, account.overdraft_limit)
     if account.status == "frozen":
-        copy.operate(OperatorAction.FREEZE, id_)
+        copy.operate(OperatorAction.FREEZE, id_, only=account.freeze_only)
 
 
 # ---- checkpoints for auditors

@@ -60,6 +60,8 @@ from raftpay.ledger.types import (
     CreateAccounts,
     CreateTransactions,
     CreateTransfers,
+    FreezeAccount,
+    FreezeOnly,
     Operate,
     OperatorAction,
     Request,

@@ -33,7 +33,9 @@ class AuditRecord(NamedTuple):
     @classmethod
     def of(cls, id_: str, reference: str) -> "AuditRecord":
         """Parse the id and the reference of a row of the audit log."""
-        by, _, what = reference.replace(_LOCAL_CALLER_TEXT, f"{LOCAL_CALLER} ", 1).partition(" ")
+        if reference.startswith(_LOCAL_CALLER_TEXT):
+            reference = f"{LOCAL_CALLER} {reference.removeprefix(_LOCAL_CALLER_TEXT)}"
+        by, _, what = reference.partition(" ")
         return cls(int(id_.partition(" ")[2]), by, what)
 
 

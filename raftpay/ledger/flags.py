@@ -79,3 +79,7 @@ LIMITS: Final = LIMITS_DEBITS | LIMITS_CREDITS
 
 FROZEN: Final = 1 << 5
 CLOSED: Final = 1 << 6
+# A freeze that stops only one direction sets one of these besides FROZEN.
+ONLY_DEBITS: Final = 1 << 3
+ONLY_CREDITS: Final = 1 << 4
+ONE_DIRECTION: Final = ONLY_DEBITS | ONLY_CREDITS

@@ -12,7 +12,7 @@ from msgspec.structs import astuple, force_setattr
 
 from raftpay.ledger.flags import LIMITS_CREDITS, LIMITS_DEBITS, PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.internal_accounts import are_internal
-from raftpay.ledger.types import TIME_MAX, Condition, Id, QueryTime
+from raftpay.ledger.types import TIME_MAX, Condition, FreezeOnly, Id, QueryTime
 
 QUERY_LIMIT_MAX: Final = 8190
 
@@ -58,6 +58,9 @@ class AccountRecord(Struct, frozen=True, gc=False):
     overdraft_limit: the current limit, which an operator may have changed since the account was opened. An account
     without DEBITS_MUST_NOT_EXCEED_CREDITS has no limit, and None here.
     by: the caller who opened the account, named as in TransferRecord.
+    freeze_only: "debits" or "credits" if the account is frozen in that direction only, and otherwise "". `status` is
+    "frozen" for every kind of freeze.
+    freeze_reason: the reason that was given for the present freeze, or "".
     """
 
     id: str
@@ -74,6 +77,8 @@ class AccountRecord(Struct, frozen=True, gc=False):
     credits_posted: int
     metadata: dict[str, str] = {}
     by: str = ""
+    freeze_only: FreezeOnly = ""
+    freeze_reason: str = ""
 
     def __post_init__(self) -> None:
         # The ledger's tables and the wire have 0 for no limit.
@@ -94,9 +99,11 @@ class AccountRecord(Struct, frozen=True, gc=False):
 
         With DEBITS_MUST_NOT_EXCEED_CREDITS, this is what can be debited: balance - debits_pending + overdraft_limit.
         With CREDITS_MUST_NOT_EXCEED_DEBITS, it is what can be credited: -balance - credits_pending. An account with
-        neither flag gives None. An account that is frozen, closed or already beyond its limit gives 0.
+        neither flag gives None. An account that is frozen, closed or already beyond its limit gives 0, unless its
+        freeze stops only the other direction.
         """
-        if self.status != "open":
+        other_direction = "debits" if self.flags & LIMITS_CREDITS else "credits"
+        if self.status == "closed" or (self.status == "frozen" and self.freeze_only != other_direction):
             return 0
         if self.overdraft_limit is not None:
             return max(0, spendable(self.balance, self.debits_pending, self.overdraft_limit))
@@ -335,7 +342,8 @@ class Change(Struct, frozen=True, omit_defaults=True, gc=False):
     cursor: pass it as `after` to continue with the next event. No other event ever has the same cursor.
     kind: one of the following. Skip kinds that you do not know, because later releases may add some.
         `account.opened`: `account` as it was opened.
-        `account.frozen`, `account.unfrozen`: `account_id` and its `currency`.
+        `account.frozen`, `account.unfrozen`: `account_id` and its `currency`. A freeze also has its `freeze_only` and
+        `freeze_reason`, as in AccountRecord, and replaces any earlier freeze.
         `account.limit_set`, `account.metadata_set`: also the new `overdraft_limit`, or all of its new `metadata`.
         `transfer.made`, `transfer.reversed`, `hold.placed`, `hold.posted`, `hold.voided`: the new `transfer`.
         `hold.expired`: `transfer` is the hold.
@@ -364,6 +372,8 @@ class Change(Struct, frozen=True, omit_defaults=True, gc=False):
     metadata: dict[str, str] | None = None
     transaction: TransactionRecord | None = None
     act: str = ""
+    freeze_only: FreezeOnly = ""
+    freeze_reason: str = ""
 
     @property
     def is_internal(self) -> bool:

@@ -32,7 +32,7 @@ from raftpay.ledger.flags import ADJUST, CONTINUING, KEEP_REST, POST, SUCCESSOR
 from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.row_arithmetic import captured
 from raftpay.ledger.row_cells import Row
-from raftpay.ledger.types import Condition, Transfer
+from raftpay.ledger.types import Condition, FreezeOnly, Transfer
 
 
 class NoteKind(IntEnum):
@@ -58,6 +58,9 @@ class NoteDetails(Struct, frozen=True, omit_defaults=True):
     # The note of a transaction stores its balance conditions, and the id of the transaction that it reverses, if any.
     conditions: tuple[Condition, ...] = ()
     reverses: str = ""
+    # The direction and the reason, in a FREEZE note.
+    freeze_only: FreezeOnly = ""
+    freeze_reason: str = ""
 
 
 _NO_DETAILS: Final = NoteDetails()

@@ -19,7 +19,7 @@ from typing import IO, Final
 import msgspec
 
 from raftpay.errors import OutcomeUnknown
-from raftpay.ledger import Access, AuditEvent, CreateAccounts, Operate, SetSetting, UpdateAccount
+from raftpay.ledger import Access, AuditEvent, CreateAccounts, FreezeAccount, Operate, SetSetting, UpdateAccount
 from raftpay.ledger.results import (
     AccessResult,
     CreateAccountResult,
@@ -44,6 +44,7 @@ _PLANS_MAX: Final = 10
 _RESULTS: Final[dict[type, type[Result]]] = {
     CreateAccounts: CreateAccountResult,
     Operate: OperatorResult,
+    FreezeAccount: OperatorResult,
     UpdateAccount: OperatorResult,
     Access: AccessResult,
     SetSetting: SettingResult,

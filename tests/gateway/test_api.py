@@ -307,6 +307,26 @@ def test_an_account_is_changed_one_thing_at_a_time(web, accounts):
     assert [one["id"] for one in all_items(web, "/v1/accounts", metadata="tier=a=b")] == [ann]
 
 
+def test_a_freeze_has_a_direction_and_a_reason(web, accounts):
+    bank, ann = accounts
+    path = f"/v1/accounts/{ann}"
+
+    frozen = web("PATCH", path, {"frozen": True, "freeze_only": "debits", "freeze_reason": "review"})
+
+    assert (frozen["status"], frozen["freeze_only"], frozen["freeze_reason"]) == ("frozen", "debits", "review")
+    assert web.pay("top-up-of-frozen", bank, ann, 1).status == 201
+    assert web.pay("out-of-frozen", ann, bank, 1)["code"] == "debit_account_frozen"
+    for body, field in [
+        ({"frozen": False, "freeze_only": "debits"}, "freeze_only"),
+        ({"metadata": {}, "freeze_reason": "why"}, "freeze_reason"),
+        ({"frozen": True, "freeze_reason": "a\nb"}, "freeze_reason"),
+    ]:
+        refused = web("PATCH", path, body)
+        assert (refused.status, refused["field"]) == (422, field)
+    assert web("PATCH", path, {"frozen": True, "freeze_only": "debit"}).status == 400
+    assert web("PATCH", path, {"frozen": False})["status"] == "open"
+
+
 def test_transfers_are_found_by_reference_and_metadata(web, accounts):
     for number in range(5):
         web.pay(f"s{number}", *accounts, 1, reference=f"Miete März {number % 2}", metadata={"n": str(number)})

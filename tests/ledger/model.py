@@ -25,6 +25,7 @@ from raftpay.ledger import (
     CreateAccounts,
     CreateTransactions,
     CreateTransfers,
+    FreezeAccount,
     Operate,
     OperatorAction,
     Receipt,
@@ -186,6 +187,8 @@ class LedgerModel:
             return [self._operate(request)]
         if isinstance(request, UpdateAccount):
             return [self._update(request)]
+        if isinstance(request, AuditEvent) and isinstance(request.change, FreezeAccount):
+            return [self._freeze(request, now)]
         if isinstance(request, AuditEvent):
             return [self._grant(request, now) if isinstance(request.change, Access) else self._set_period(request, now)]
         if isinstance(request, CreateTransactions):
@@ -216,6 +219,12 @@ class LedgerModel:
         if known is not None and entry.role:
             return "name_taken"
         state.access[entry.name] = structs.replace(entry, accounts=(known or entry).accounts)
+        return self._record(request, now)
+
+    def _freeze(self, request: AuditEvent, now: int) -> str:
+        if request.change.account_id not in self.state.accounts:
+            return "account_not_found"
+        self.state.frozen[request.change.account_id] = request.change.only, request.change.reason
         return self._record(request, now)
 
     def _set_period(self, request: AuditEvent, now: int) -> str:
@@ -300,8 +309,10 @@ class LedgerModel:
             if is_below and request.action == OperatorAction.SET_OVERDRAFT_LIMIT:
                 return "overdraft_limit_below_use"
             state.limits[account.id] = request.overdraft_limit
+        elif request.action == OperatorAction.FREEZE:
+            state.frozen[account.id] = "", ""
         else:
-            state.frozen[account.id] = request.action == OperatorAction.FREEZE
+            state.frozen.pop(account.id, None)
         return "done"
 
     def _batch(self, request: CreateAccounts | CreateTransfers, time: int) -> list[str]:
@@ -584,13 +595,21 @@ class LedgerModel:
             return ""
         if is_closing and t.flags & FORCED and not t.flags & KEEP_REST:
             return cards.final_fault(self.state, t, self.version)
-        if self.state.frozen.get(t.debit_account) and not t.flags & FORCED:
+        if self._is_stopped(t, t.debit_account, "debits", TransferFlag.CLOSING_DEBIT):
             return "debit_account_frozen"
-        if self.state.frozen.get(t.credit_account) and not t.flags & FORCED:
+        if self._is_stopped(t, t.credit_account, "credits", TransferFlag.CLOSING_CREDIT):
             return "credit_account_frozen"
         if self.state.is_closed(t.debit_account):
             return "debit_account_already_closed"
         return "credit_account_already_closed" if self.state.is_closed(t.credit_account) else ""
+
+    def _is_stopped(self, t: Transfer, account_id: str, direction: str, closing_flag: int) -> bool:
+        if account_id not in self.state.frozen or t.flags & FORCED:
+            return False
+        only, _ = self.state.frozen[account_id]
+        if not only:
+            return True
+        return not t.flags & POST and (only == direction or bool(t.flags & closing_flag))
 
     def _room_fault(self, t: Transfer, time: int) -> str:
         if t.flags & ADJUST and expires_at(t, time) > TIME_MAX:

@@ -67,7 +67,8 @@ class ModelState:
     openers: dict[str, str] = field(default_factory=dict)  # account → caller
     metadata: dict[str, dict[str, str]] = field(default_factory=dict)  # account → its current pairs
     access: dict[str, Access] = field(default_factory=dict)
-    frozen: dict[str, bool] = field(default_factory=dict)
+    # The direction and the reason of each present freeze.
+    frozen: dict[str, tuple[str, str]] = field(default_factory=dict)
     limits: dict[str, int] = field(default_factory=dict)  # as the operator set them
     history: list[tuple[str, BalanceRecord]] = field(default_factory=list)  # account → its balances since then
     last_expiry_at: int = 0
@@ -143,7 +144,7 @@ class ModelState:
     def status(self, account_id: str) -> str:
         if self.is_closed(account_id):
             return "closed"
-        return "frozen" if self.frozen.get(account_id) else "open"
+        return "frozen" if account_id in self.frozen else "open"
 
     def limit(self, account_id: str) -> int:
         return self.limits.get(account_id, self.accounts[account_id].overdraft_limit)
@@ -157,6 +158,7 @@ class ModelState:
 
     def lookup_account(self, account_id: str) -> AccountRecord | None:
         account = self.accounts.get(account_id)
+        only, reason = self.frozen.get(account_id, ("", ""))
         return account and AccountRecord(
             id=account.id,
             currency=account.currency,
@@ -169,6 +171,8 @@ class ModelState:
             **self.balances(account_id),
             metadata=self.metadata[account_id],
             by=self.openers[account_id],
+            freeze_only=only,
+            freeze_reason=reason,
         )
 
     def lookup_transfer(self, transfer_id: str) -> TransferRecord | None:

@@ -12,6 +12,7 @@ from raftpay.ledger import (
     Command,
     CreateAccounts,
     CreateTransfers,
+    FreezeAccount,
     Operate,
     OperatorAction,
     Request,
@@ -121,3 +122,16 @@ class DisputeMaker(CardMaker):
         flags, amount = dice.choice(((0, 1), (0, None), (TAKE_REST, None), (FORCED, target.amount // 2)))
         day = self.day(dice) if is_lucky(dice, 20) else None
         return Transfer(self.new_id(dice), "", "", amount, flags=REVERSAL | flags, target_id=target_id, value_date=day)
+
+
+class FreezeMaker(CardMaker):
+    """Often freezes the accounts that are busiest, mostly in one direction."""
+
+    def request(self, dice: Random) -> Request:
+        if is_lucky(dice, 80):
+            return super().request(dice)
+        name = dice.choice(("a", "a", "b", "b", "poor", "ice", "shut", "nobody"))
+        if is_lucky(dice, 25):
+            return Operate(dice.choice((OperatorAction.FREEZE, OperatorAction.UNFREEZE)), name)
+        only = dice.choice(("debits", "debits", "credits", "credits", ""))
+        return AuditEvent("ann", f"freeze {name}", FreezeAccount(name, only, dice.choice(("", "fraud", 'Prüfung "7"'))))

@@ -19,6 +19,7 @@ from raftpay.ledger import (
     CreateTransferResult,
     CreateTransfers,
     CurrencyTotals,
+    FreezeAccount,
     HoldsQuery,
     Ledger,
     Operate,
@@ -44,6 +45,8 @@ USUAL_SIZES = WindowSizes()
 
 
 def results_of(request: Any) -> Any:
+    if isinstance(getattr(request, "change", None), FreezeAccount):
+        return OperatorResult
     return SettingResult if isinstance(getattr(request, "change", None), SetSetting) else RESULTS[type(request)]
 
 

@@ -268,7 +268,7 @@ def in_full(records: Any) -> list[Any]:
 
 def contents(model: LedgerModel) -> tuple[object, ...]:
     state = model.state
-    accounts = [(a, state.limit(a.id), bool(state.frozen.get(a.id))) for a in state.accounts.values()]
+    accounts = [(a, state.limit(a.id), state.frozen.get(a.id)) for a in state.accounts.values()]
     return accounts, state.transfers, state.ended, state.failed, state.makers, state.metadata
 
 

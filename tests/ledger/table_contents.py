@@ -20,7 +20,7 @@ WITHOUT_MEANING = {
 }
 # The endings of a block follow from its rows.
 ELSEWHERE = {"details", "first_limits", "changed_metadata", "blocks", "open", "retained", "endings_known"}
-ELSEWHERE |= {"reversals_known", "empty_holds", "on_metadata"}
+ELSEWHERE |= {"reversals_known", "empty_holds", "on_metadata", "freeze_reasons"}
 # These exist only to reach other fields quickly, and cannot be seen once they are compiled.
 ELSEWHERE |= {"open_cells", "oldest_row"}
 # A compiled class shows its properties as it shows its fields.
@@ -44,6 +44,7 @@ def contents(state: LedgerTables) -> dict[str, Any]:
     cells["histories.checkpoints"] = plain(histories.checkpoints)
     cells["details"] = plain([*accounts.details.between(0, count)])
     cells["sparse"] = [list(column.items(0, count)) for column in (accounts.first_limits, accounts.changed_metadata)]
+    cells["freeze_reasons"] = [pair for pair in accounts.freeze_reasons.items(0, count) if pair[1]]
     cells["accounts.rows"] = len(accounts.rows), [accounts.rows[id_] for id_ in accounts.ids]
     for name, table in tables.items():
         for column in fields_of(table):

@@ -9,7 +9,7 @@ step    `account ID [CURRENCY] [FLAG…] [code= ref= limit= at= flags=]`; the cu
         `transfer ID DEBIT -> CREDIT AMOUNT [FLAG…] [code= ref= currency= target= timeout= at= flags=]`
         `post ID of TARGET [AMOUNT] […]`, `void …`, `adjust …`, `reverse …`: AMOUNT, debit=, credit= may be empty.
         `meta=KEY:VALUE,…` is metadata; `update ID meta=…` removes a key that has no colon.
-        `freeze ID`, `unfreeze ID`, `limit ID AMOUNT [FORCED]`; `sweep`: a command without requests.
+        `freeze ID [only= reason=]`, `unfreeze ID`, `limit ID AMOUNT [FORCED]`; `sweep`: a command without requests.
         `{1..9}` repeats a step in one batch; `x*64` is a character so many times, `<7f>` one by number, MAX 2^63-1.
         Queries: `balances of ID [at TIME]`, `see account ID`, `see transfer ID`, `transfers of ID [query]`,
         `history of ID [query]`, `transfers [query]`, `accounts [query]`, `trial CURRENCY`, `next expiry`, `counts`.
@@ -29,10 +29,12 @@ from raftpay.ledger import (
     AccountFlag,
     AccountQuery,
     AccountsQuery,
+    AuditEvent,
     BalanceRecord,
     Command,
     CreateAccounts,
     CreateTransfers,
+    FreezeAccount,
     Operate,
     OperatorAction,
     Transfer,
@@ -49,7 +51,7 @@ SHORT_NAMES |= {"timeout": "timeout_s", "debit": "debit_account", "credit": "cre
 SHORT_NAMES |= {"from": "time_from", "to": "time_to", "newest": "newest_first", "created": "created_at"}
 TIMES = ("timestamp", "time_from", "time_to", "created_at")
 TEXTS = ("id", "reference", "currency", "debit_account", "credit_account", "target_id", "status", "pending_status")
-TEXTS += ("direction", "prefix", "transfer_id")
+TEXTS += ("direction", "prefix", "transfer_id", "only", "reason", "freeze_only", "freeze_reason")
 FROM_TARGET = {"post": TransferFlag.POST_PENDING, "void": TransferFlag.VOID_PENDING, "reverse": TransferFlag.REVERSAL}
 FROM_TARGET |= {"adjust": TransferFlag.ADJUST}
 ACTIONS = {"freeze": OperatorAction.FREEZE, "unfreeze": OperatorAction.UNFREEZE}
@@ -195,9 +197,12 @@ def read_options(words: tuple[str, ...]) -> dict[str, Any]:
 # Playing.
 
 
-def read_event(row: Row) -> Account | Transfer | Operate | UpdateAccount:
+def read_event(row: Row) -> Account | Transfer | Operate | UpdateAccount | AuditEvent:
     verb, event_id, *rest = row.words
     event_id = read_text(event_id)
+    if verb == "freeze" and rest:
+        freeze = FreezeAccount(event_id, **{"only": "", "reason": "", **read_options(tuple(rest))})
+        return AuditEvent("ann", " ".join(row.words), freeze)
     if verb in ACTIONS:
         return Operate(ACTIONS[verb], event_id)
     if verb == "update":

@@ -17,7 +17,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 from raftpay.ledger import Command, CreateAccountResult, CreateTransferResult, OperatorResult, Request
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION
-from tests.ledger.random_cards import CardMaker, DisputeMaker
+from tests.ledger.random_cards import CardMaker, DisputeMaker, FreezeMaker
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.side_by_side import SideBySide
 
@@ -132,6 +132,8 @@ def counts_of_run(seed: int) -> Counter[str]:
     kind = CardMaker if seed >= 100 and seed % 4 != 3 else CommandMaker
     if kind is CardMaker and seed % 8 == 2:
         kind = DisputeMaker
+    if kind is CardMaker and seed % 8 == 5:
+        kind = FreezeMaker
     dice, maker = Random(seed), kind(has_long_batches=True, is_recent=seed % 4 != 3)
     sizes = WindowSizes(*dice.choice(SIZES), dice.choice(FIRST_NUMBERS))
     # What an old log holds is replayed under the rules of its time.
@@ -156,6 +158,10 @@ def counts_of_run(seed: int) -> Counter[str]:
 @pytest.mark.parametrize("seed", FRESH_SEEDS or SEEDS[-1:])
 def test_a_run_of_commands_is_answered_as_the_model_answers_it(seed: int) -> None:
     assert counts_of_run(seed)["transfer created"] > 0
+
+
+def test_freezes_of_one_direction_are_answered_as_the_model_answers_them() -> None:
+    assert counts_of_run(109)["transfer debit_account_frozen"] > 0
 
 
 @pytest.mark.long

@@ -21,6 +21,7 @@ from raftpay.ledger import (
     CreateAccounts,
     CreateTransactions,
     CreateTransfers,
+    FreezeAccount,
     Ledger,
     Operate,
     OperatorAction,
@@ -208,6 +209,27 @@ def test_a_capture_is_paid_although_its_hold_expired_in_the_outage():
     assert accounts(new) == accounts(old)
 
 
+def test_a_freeze_comes_back_with_its_direction_and_reason_and_so_does_a_capture_under_it():
+    freeze = AuditEvent(
+        "(local)", "freeze ann only debits: fraud", FreezeAccount(HOLD.debit_account, "debits", "fraud")
+    )
+    old, new = parted([freeze, POST], shared=[replace(HOLD, timeout_s=10)])
+
+    assert applied(old, new) == ([], replay.PlanSummary())
+
+    (account,) = new.lookup_accounts([HOLD.debit_account])
+    assert (account.freeze_only, account.freeze_reason, has(new, POST.id)) == ("debits", "fraud", [POST.id])
+    assert accounts(new) == accounts(old)
+
+
+def test_a_lost_freeze_of_one_direction_does_not_lift_a_later_freeze():
+    old, new = parted([AuditEvent("eve", "freeze ben only debits", FreezeAccount("ben", "debits", ""))], [FREEZE])
+
+    _, rest = applied(old, new)
+
+    assert (named(rest.omitted), new.lookup_accounts(["ben"])[0].freeze_only) == (["ben"], "")
+
+
 def test_a_file_does_not_pass_for_paid_while_one_of_its_payments_is_missing():
     for since in (SPENT, replace(PAID, id="instead")):
         old, new = parted([register_record("run:f:1", "f 2 1 1 /f.csv"), PAID, register_record("done:f:1")], [since])
@@ -238,6 +260,7 @@ def test_a_ledger_from_before_notes_and_callers_comes_back_as_it_was_in_the_end(
         (Step(CreateTransfers([PAID], "\0")), MALFORMED),
         (Step(SpendId("x", 1 << 16, 0, "")), MALFORMED),
         (Step(AuditEvent("eve", "")), MALFORMED),
+        (Step(AuditEvent("eve", "freeze ann", FreezeAccount("ann", "", "x" * 141))), MALFORMED),
         (Step(AuditEvent("eve", "set x", SetSetting("recovery/replayed", b"x"))), MALFORMED),
         (Step(UpdateAccount("ann", {"a": "b"}), TIME_MAX + 1), AHEAD),
     ],

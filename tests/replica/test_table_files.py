@@ -16,9 +16,11 @@ from raftpay.ledger.slices import DiskJob, run_slices
 from raftpay.ledger.snapshot.messages import read_ledger_snapshot
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import (
+    AuditEvent,
     Command,
     CreateAccounts,
     CreateTransfers,
+    FreezeAccount,
     Operate,
     OperatorAction,
     Request,
@@ -78,6 +80,22 @@ def test_every_snapshot_loads_as_the_ledger_was_whatever_happened_while_it_was_w
             node.restart()
         node.check_same()
     assert kinds == {"accounts", "details", "balances", "changes", "holds"}
+
+
+def test_only_a_freeze_with_details_raises_the_version_and_it_survives_in_an_account_that_is_in_a_file() -> None:
+    node = Node()
+    node.open_accounts(50)
+    node.apply(Operate(OperatorAction.FREEZE, name_of(1)))
+    assert version_of(node, node.snapshot()) == 7
+
+    node.apply(*(AuditEvent("eve", "freeze it", FreezeAccount(name_of(n), "credits", "réf")) for n in (2, 3, 49)))
+    node.apply(Operate(OperatorAction.UNFREEZE, name_of(3)))
+    assert version_of(node, node.snapshot()) == 8
+    node.restart()
+
+    node.check_same()
+    (frozen,) = node.replica.ledger.lookup_accounts([name_of(2)])
+    assert (frozen.freeze_only, frozen.freeze_reason) == ("credits", "réf")
 
 
 def test_a_small_ledger_and_a_pinned_one_have_no_files_and_keep_their_format() -> None:

@@ -287,7 +287,7 @@ METHODS: dict[str, tuple[int, Callable[[RandomArguments], Arguments]]] = {
         2,
         lambda d: (
             [d.one_of(*OperatorAction, *[OperatorAction.UNFREEZE] * 6), d.account_id()],
-            d.some(0.3, overdraft_limit=d.amount()),
+            d.some(0.3, overdraft_limit=d.amount()) | d.some(0.1, only=d.one_of("debits", "credits"), reason="why"),
         ),
     ),
     "set_unit": (1, lambda d: ([d.one_of("USDC", "PTS", "EUR", "XAU"), d.one_of(0, 6, 19)], {})),

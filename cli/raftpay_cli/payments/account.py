@@ -22,7 +22,7 @@ from raftpay.client import Outcome
 from raftpay.ledger import OperatorResult
 from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
 from raftpay.ledger.records import AccountRecord, AccountsQuery
-from raftpay.ledger.types import AccountFlag, OperatorAction
+from raftpay.ledger.types import AccountFlag, FreezeOnly, OperatorAction
 from raftpay.money.units import FIXED, check_agree
 from raftpay_cli.amounts import (
     MINOR_HELP,
@@ -165,10 +165,18 @@ def list_accounts(settings: CliSettings, /, metadata: dict[str, str], limit: int
 
 @account.command()
 @click.argument("account_id", metavar="ID")
+@click.option(
+    "--only", type=click.Choice(["debits", "credits"]), help="Stop only this direction. Open holds can still be posted."
+)
+@click.option("--reason", default="", help="Why, for the account, the audit log and the event. Up to 140 characters.")
 @pass_settings
-def freeze(settings: CliSettings, account_id: str) -> int:
-    """Freeze the account ID: no money moves in or out, but pending transfers can still be voided or expire."""
-    return _operate(settings, OperatorAction.FREEZE, account_id, done="frozen")
+def freeze(settings: CliSettings, account_id: str, only: FreezeOnly | None, reason: str) -> int:
+    """Freeze the account ID: no money moves in or out, but pending transfers can still be voided or expire.
+
+    This replaces any earlier freeze of the account, with its direction and its reason.
+    """
+    done = f"frozen for {only} only" if only else "frozen"
+    return _operate(settings, OperatorAction.FREEZE, account_id, done=done, only=only or "", reason=reason)
 
 
 @account.command()
@@ -214,12 +222,10 @@ def update(settings: CliSettings, account_id: str, metadata: dict[str, str], rem
         return _report_action(settings, outcome, account_id, action="update", done="updated")
 
 
-def _operate(
-    settings: CliSettings, action: OperatorAction, account_id: str, *, done: str, overdraft_limit: int = 0
-) -> int:
+def _operate(settings: CliSettings, action: OperatorAction, account_id: str, *, done: str, **details: Any) -> int:
     """Apply an operator's action to an account, and return the exit code. `done` completes "ACCOUNT is …"."""
     with open_client(settings, follows_switch=True) as client:
-        outcome = client.operate(action, account_id, overdraft_limit=overdraft_limit)
+        outcome = client.operate(action, account_id, **details)
         return _report_action(settings, outcome, account_id, action=action.name.lower(), done=done)
 
 
@@ -246,6 +252,10 @@ def _detail_rows(record: AccountRecord) -> Iterator[tuple[str, str | Text]]:
 
     yield "account", record.id
     yield "status", styled_word(record.status)
+    if record.freeze_only:
+        yield "frozen for", f"{record.freeze_only} only"
+    if record.freeze_reason:
+        yield "reason", record.freeze_reason
     yield "balance", Text(amount(record.balance), style="bold")
     yield "posted", f"{amount(record.credits_posted)} credited, {amount(record.debits_posted)} debited"
     yield "pending", f"{amount(record.credits_pending)} to come in, {amount(record.debits_pending)} to go out"
@@ -253,7 +263,8 @@ def _detail_rows(record: AccountRecord) -> Iterator[tuple[str, str | Text]]:
     if record.overdraft_limit is not None:
         yield "overdraft", f"up to {amount(record.overdraft_limit)}"
         available = record.available or 0
-        yield "available", amount(available) if record.status == "open" else f"nothing while it is {record.status}"
+        may_spend = record.status == "open" or (record.status == "frozen" and record.freeze_only == "credits")
+        yield "available", amount(available) if may_spend else f"nothing while it is {record.status}"
     if flags:
         yield "flags", ", ".join(names_of(AccountFlag, flags))
     yield from label_rows(record)

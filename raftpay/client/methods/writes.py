@@ -21,12 +21,14 @@ from raftpay.ledger import (
     Account,
     CreateAccountResult,
     CreateTransferResult,
+    FreezeOnly,
     OperatorAction,
     OperatorResult,
     Transaction,
     Transfer,
 )
 from raftpay.ledger.flags import FORCED, POST, VOID
+from raftpay.ledger.freezes import freeze_complaint
 from raftpay.ledger.results import Result, SettingResult
 from raftpay.ledger.types import Id, TransferDetails
 from raftpay.protocol import Operations
@@ -384,14 +386,24 @@ class WriteMethods(ClientCore):
         account_id: Id,
         overdraft_limit: int = 0,
         *,
+        only: FreezeOnly = "",
+        reason: str = "",
         deadline_s: float | None = None,
     ) -> Outcome[OperatorResult]:
         """Freeze or unfreeze an account, or change its overdraft limit (minor units).
 
+        only: "debits" or "credits" for a freeze that stops only that direction, and lets open holds be captured.
+        reason: why the account is frozen, in up to 140 characters. The account, the audit log and the event show it.
+
+        A freeze replaces any earlier one. With `only` or `reason`, it raises Rejected while a node runs 0.13.0.
+
         These actions have no id, so a retry could undo a later action. If the action may have happened, the call
         therefore raises OutcomeUnknown at once. Look up the account before you send the action again.
         """
-        request = rows.OperateRequest(member_of(OperatorAction, action, "action"), account_id, overdraft_limit)
+        action = member_of(OperatorAction, action, "action")
+        if complaint := freeze_complaint(only, reason, is_freeze=action is OperatorAction.FREEZE):
+            raise invalid(*complaint)
+        request = rows.OperateRequest(action, account_id, overdraft_limit, only, reason).trimmed()
         return _operator_outcome(await self._ask(Operations.operate, request, deadline_s=deadline_s))
 
     async def set_unit(

@@ -653,6 +653,8 @@ class _Page:
             currency=self._accounts.currencies[note.debit],
             overdraft_limit=details.overdraft_limit if note.code == NoteKind.OVERDRAFT_LIMIT else None,
             metadata=decode_metadata(note.metadata) if note.code == NoteKind.METADATA else None,
+            freeze_only=details.freeze_only,
+            freeze_reason=details.freeze_reason,
         )
 
     def _audit_change(self, row: LedgerRow, move: Change) -> Change | None:

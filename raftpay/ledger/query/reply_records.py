@@ -43,6 +43,7 @@ def account_record(accounts: Accounts, number: int, details: Details | None) -> 
     changed = accounts.changed_metadata.get(number)
     if changed is not None:
         metadata = changed
+    is_frozen = accounts.guards[number] & FROZEN
     return AccountRecord(
         accounts.ids.text(number),
         accounts.currencies.text(number),
@@ -58,6 +59,8 @@ def account_record(accounts: Accounts, number: int, details: Details | None) -> 
         accounts.credits_posted[number],
         decode_metadata(metadata) if metadata else {},
         accounts.callers.text(number),
+        accounts.freeze_only(number) if is_frozen else "",
+        (accounts.freeze_reasons.get(number) or "") if is_frozen else "",
     )
 
 

@@ -29,10 +29,12 @@ from raftpay.ledger.types import (
     AUDIT_ACCOUNT,
     AUDIT_SUBJECTS_VERSION,
     BACKDATE_RIGHT_VERSION,
+    FREEZE_VERSION,
     TOKEN_EXPIRY_VERSION,
     Access,
     Account,
     AuditEvent,
+    FreezeAccount,
     Operate,
     OperatorAction,
     SetSetting,
@@ -44,19 +46,17 @@ _AUDIT_CREDIT_ACCOUNT: Final = "raftpay people"
 
 
 def operate(tables: LedgerTables, request: Operate, time: int) -> OperatorResult:
-    """Freeze or unfreeze an account or set its limit, or return why not. Freezing a frozen account succeeds."""
+    """Freeze or unfreeze an account or set its limit, or return why not. A freeze replaces any earlier one."""
     accounts = tables.accounts
     number = accounts.rows.get(request.account_id)
     if number is None:
         return OperatorResult.ACCOUNT_NOT_FOUND
     details = NoteDetails(time=time)
     if request.action == OperatorAction.FREEZE:
-        accounts.save(number)  # Snapshots and queries in progress keep the old values.
-        accounts.guards[number] |= FROZEN
+        accounts.freeze(number)
         note_kind = NoteKind.FREEZE
     elif request.action == OperatorAction.UNFREEZE:
-        accounts.save(number)
-        accounts.guards[number] &= ~FROZEN
+        accounts.unfreeze(number)
         note_kind = NoteKind.UNFREEZE
     else:
         is_forced = request.action == OperatorAction.FORCE_OVERDRAFT_LIMIT
@@ -70,6 +70,19 @@ def operate(tables: LedgerTables, request: Operate, time: int) -> OperatorResult
         details = NoteDetails(time=time, overdraft_limit=request.overdraft_limit)
     if tables.has_reached_version_4:
         tables.add_note(note_kind, number, details)
+    return OperatorResult.DONE
+
+
+def _freeze(tables: LedgerTables, request: FreezeAccount, time: int) -> OperatorResult:
+    """Freeze an account with a direction or a reason, in place of any earlier freeze, or return why not."""
+    # Even a refused request is in the log, which older releases then cannot apply.
+    tables.require_version(FREEZE_VERSION)
+    number = tables.accounts.rows.get(request.account_id)
+    if number is None:
+        return OperatorResult.ACCOUNT_NOT_FOUND
+    tables.accounts.freeze(number, request.only, request.reason)
+    details = NoteDetails(time=time, freeze_only=request.only, freeze_reason=request.reason)
+    tables.add_note(NoteKind.FREEZE, number, details)
     return OperatorResult.DONE
 
 
@@ -146,8 +159,8 @@ def apply_audit_event(tables: LedgerTables, request: AuditEvent, time: int, vers
         result = _change_setting(tables, change, time)
         if result is not SettingResult.DONE:
             return result
-    elif isinstance(change, Operate):
-        result = operate(tables, change, time)
+    elif change is not None:
+        result = operate(tables, change, time) if isinstance(change, Operate) else _freeze(tables, change, time)
         if result is not OperatorResult.DONE:
             return result
     # DONE has the number 0 in all three kinds of result, so the one below serves for every kind of change.

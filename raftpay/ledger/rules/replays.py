@@ -7,7 +7,7 @@ with these exceptions:
 1. A step takes effect completely or not at all. If it is refused, its ids stay free and no later step is tried.
 2. A balancing transfer moves its whole amount, or is refused.
 3. If a hold has expired in the meantime, its post becomes a plain transfer with the same id, and its void or ADJUST
-   becomes a transfer of amount 0.
+   becomes a transfer of amount 0. Like the post, that plain transfer passes a freeze of one direction.
 4. An imported event keeps its timestamp if nothing later is in the ledger. Otherwise it gets the current time, like all
    other events.
 5. An account change or an audit event keeps its original time, so that a later plan can tell that it was replayed.
@@ -52,6 +52,7 @@ from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.settings import note_redated
 from raftpay.ledger.types import (
     AUDIT_SUBJECTS_VERSION,
+    FREEZE_REASON_LENGTH_MAX,
     ID_LENGTH_MAX,
     LEGS_MAX,
     NET_REFUNDS_VERSION,
@@ -61,6 +62,7 @@ from raftpay.ledger.types import (
     CreateAccounts,
     CreateTransactions,
     CreateTransfers,
+    FreezeAccount,
     Operate,
     ReplaySteps,
     SetSetting,
@@ -147,6 +149,8 @@ def _has_valid_ids(transaction: Transaction) -> bool:
 
 def _is_valid_audit_event(event: AuditEvent, version: int) -> bool:
     if isinstance(event.change, SetSetting) and not _is_replayable(event.change):
+        return False
+    if isinstance(event.change, FreezeAccount) and len(event.change.reason) > FREEZE_REASON_LENGTH_MAX:
         return False
     # Older command versions refuse a description of one word, such as "finish_upgrade".
     if version < AUDIT_SUBJECTS_VERSION and " " not in event.what:
@@ -382,7 +386,10 @@ class _TransferReplayer(TransferCreator):
         event.flags &= ~(POST | VOID | KEEP_REST | ADJUST)
         event.target_id, event.timeout_s = "", 0
         if is_post:
-            return super().create(event, time)
+            self.stands_for_post = True
+            result = super().create(event, time)
+            self.stands_for_post = False
+            return result
         # Store the void or ADJUST as a transfer of 0. Skip the checks, which would refuse a frozen or closed account.
         row = self._draft(event, time, amount=0)
         row.debit, row.credit, row.timestamp = hold.debit, hold.credit, time

@@ -13,6 +13,7 @@ from raftpay.native.cells cimport Bits, Index, Number
 # These get their values from the imports of transfers.py. A name that is missing here is only slower.
 cdef Bits ADJUST, BALANCING, BALANCING_CREDIT, BALANCING_DEBIT, CARD_FLAGS, CLOSED, CLOSING, CLOSING_CREDIT
 cdef Bits CLOSING_DEBIT, FORCED, FROZEN, HAS_TARGET, IMPORTED, KEEP_REST, LIMITS_CREDITS, LIMITS_DEBITS, MAKER_ONLY
+cdef Bits ONE_DIRECTION, ONLY_CREDITS, ONLY_DEBITS
 cdef Bits NOTE, PENDING, POST, REVERSAL, TAKE_REST, TARGETS_HOLD, VOID, _KNOWN_FLAGS
 cdef Index CALLERS_VERSION, CARDS_VERSION, CORRECTIONS_VERSION, NET_REFUNDS_VERSION, ZERO_HOLDS_VERSION
 cdef Index DAY_MAX, EXPIRED, POSTED, VOIDED
@@ -22,7 +23,7 @@ cdef object CREATED, _EXISTS
 # replays.py calls or overrides the `cpdef` methods.
 cdef class TransferCreator(EventCreator):
     cdef public Index version
-    cdef public bint marks_partial_refunds
+    cdef public bint marks_partial_refunds, stands_for_post
     cdef readonly LedgerTables _tables
     cdef AccountStore _accounts
     cdef RowStore _transfers

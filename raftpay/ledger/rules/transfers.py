@@ -9,7 +9,7 @@ The last three act on an earlier transfer, their *target*. The final section com
 
 All checks come first, and storing cannot fail. A `check` method returns CREATED if it finds nothing wrong. `event` is
 the transfer as it was sent (events.py), and `debit` and `credit` are the numbers of its accounts in the table of
-accounts. An account's *guards* are its state and limits as bits: FROZEN, CLOSED, LIMITS_DEBITS and LIMITS_CREDITS.
+accounts. An account's *guards* are its state and limits as bits, such as FROZEN, CLOSED and LIMITS_DEBITS.
 A stored transfer is a *row* (row.py), which `tables.enter` adds. `tables.prefix` is the prefix of the account ids to
 which the caller is limited, or "" if the caller is not limited. Rows of other accounts are hidden from such a caller.
 
@@ -43,6 +43,9 @@ from raftpay.ledger.flags import (
     LIMITS_DEBITS,
     MAKER_ONLY,
     NOTE,
+    ONE_DIRECTION,
+    ONLY_CREDITS,
+    ONLY_DEBITS,
     PENDING,
     POST,
     REVERSAL,
@@ -90,6 +93,8 @@ class TransferCreator(EventCreator):
         super().__init__(IMPORTED, CREATED)
         # The version of the command that is being applied, which selects the rules.
         self.version = COMMAND_VERSION
+        # True while a replay makes a plain transfer in place of a post whose hold has expired (replays.py).
+        self.stands_for_post = False
         # Whether a partial refund may be marked as such in its row (`_needs_partial_mark`). replays.py turns this off.
         self.marks_partial_refunds = True
         self._tables = tables
@@ -458,13 +463,22 @@ class TransferCreator(EventCreator):
         credit_state = self._accounts.guards_of(credit) & blocking_states
         if not debit_state and not credit_state:
             return CREATED
-        if debit_state & FROZEN:
+        # A freeze of one direction lets the other direction pass, unless the transfer would close the account. It also
+        # lets every post pass, because that money was promised before the freeze.
+        if flags & POST or self.stands_for_post:
+            debit_passes = credit_passes = ONE_DIRECTION
+        else:
+            debit_passes = 0 if flags & CLOSING_DEBIT else ONLY_CREDITS
+            credit_passes = 0 if flags & CLOSING_CREDIT else ONLY_DEBITS
+        if debit_state & FROZEN and not self._accounts.guards_of(debit) & debit_passes:
             return CreateTransferResult.DEBIT_ACCOUNT_FROZEN
-        if credit_state & FROZEN:
+        if credit_state & FROZEN and not self._accounts.guards_of(credit) & credit_passes:
             return CreateTransferResult.CREDIT_ACCOUNT_FROZEN
         if debit_state & CLOSED:
             return CreateTransferResult.DEBIT_ACCOUNT_ALREADY_CLOSED
-        return CreateTransferResult.CREDIT_ACCOUNT_ALREADY_CLOSED
+        if credit_state & CLOSED:
+            return CreateTransferResult.CREDIT_ACCOUNT_ALREADY_CLOSED
+        return CREATED
 
     def _check_limits(self, debit: int, credit: int, amount: int, flags: int, expires_at: int) -> CreateTransferResult:
         """Return CREATED if the transfer causes no overflow and keeps both accounts within their limits."""

@@ -35,6 +35,7 @@ from raftpay.ledger.snapshot.messages import (
     FailedPart,
     FilesPart,
     FirstLimitsPart,
+    FreezeReasonsPart,
     LedgerHead,
     LedgerPart,
     MetadataPart,
@@ -158,6 +159,8 @@ class _SnapshotLoader:
             self._replayed.append(part)
         elif isinstance(part, MetadataPart):
             tables.accounts.changed_metadata.update(part.pairs)
+        elif isinstance(part, FreezeReasonsPart):
+            tables.accounts.freeze_reasons.update(part.pairs)
         elif isinstance(part, Version4Part):
             tables.v4_start = Version4Start(part.row, part.account)
             tables.transfers.notes = part.notes

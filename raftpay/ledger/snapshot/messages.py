@@ -24,7 +24,7 @@ from raftpay.ledger.results import Refusal
 from raftpay.ledger.row import VERSIONS, LedgerRow
 from raftpay.ledger.snapshot.digest import HasherState
 from raftpay.ledger.table_files import TableRef
-from raftpay.ledger.types import TABLE_FILES_VERSION, Access
+from raftpay.ledger.types import FREEZE_VERSION, Access
 
 # A snapshot is written in the oldest format version that fits its content. A ledger from an old backup can
 # lack what the later versions require, such as `v4_start`.
@@ -32,8 +32,9 @@ from raftpay.ledger.types import TABLE_FILES_VERSION, Access
 # - Version n + 1 has the row columns of command version n (row.py).
 # - A ledger needs version 5 once it has applied a command of version 4, and version 6 while it has settings.
 # - Version 7 names table files.
+# - A ledger needs version 8 once it has been sent a freeze with a direction or a reason.
 ACCESS_VERSION: Final = 4
-SNAPSHOT_VERSION: Final = max(TABLE_FILES_VERSION, VERSIONS[-1]) + 1
+SNAPSHOT_VERSION: Final = max(FREEZE_VERSION, VERSIONS[-1]) + 1
 SNAPSHOT_VERSION_MIN: Final = 2
 # Each message contains at most this many rows, which is a few hundred kilobytes.
 PART_ROWS: Final = 4096
@@ -161,6 +162,12 @@ class MetadataPart(Struct, frozen=True, array_like=True, tag=15):
     pairs: list[tuple[int, str]]
 
 
+class FreezeReasonsPart(Struct, frozen=True, array_like=True, tag=19):
+    """(account number, reason) pairs for frozen accounts, also for those that are in table files."""
+
+    pairs: list[tuple[int, str]]
+
+
 class FailedPart(Struct, frozen=True, array_like=True, tag=4):
     """Some refused ids of the current block, without reasons. Only snapshots before version 5 have this message."""
 
@@ -279,6 +286,7 @@ LedgerPart = (
     | SettingsPart
     | FilesPart
     | ReplayedPart
+    | FreezeReasonsPart
 )
 
 _encoder: Final = msgspec.msgpack.Encoder()

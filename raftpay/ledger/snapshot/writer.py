@@ -41,6 +41,7 @@ from raftpay.ledger.snapshot.messages import (
     FailedPart,
     FilesPart,
     FirstLimitsPart,
+    FreezeReasonsPart,
     LedgerHead,
     MetadataPart,
     OpeningPart,
@@ -63,7 +64,7 @@ from raftpay.ledger.tables.account_views import AccountsView
 from raftpay.ledger.tables.holds import PendingTable, place_of
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.reversed_amounts import entries_of
-from raftpay.ledger.types import CALLERS_VERSION, SETTINGS_VERSION, TABLE_FILES_VERSION
+from raftpay.ledger.types import CALLERS_VERSION, FREEZE_VERSION, SETTINGS_VERSION, TABLE_FILES_VERSION
 from raftpay.native.cells import TextColumn, packed_rows
 
 # A view of the accounts is read for this many messages at a time.
@@ -79,6 +80,17 @@ class FileLayout:
 
     def __bool__(self) -> bool:
         return bool(self.accounts.groups or self.holds)
+
+
+def _oldest_version(tables: LedgerTables) -> int:
+    """Return the oldest format version that can express the state, apart from its rows and table files."""
+    if tables.required_version >= FREEZE_VERSION:
+        return FREEZE_VERSION + 1
+    if tables.settings.values:
+        return SETTINGS_VERSION + 1
+    if tables.v4_start is not None:
+        return CALLERS_VERSION + 1
+    return ACCESS_VERSION if tables.access else ACCESS_VERSION - 1
 
 
 class LedgerSnapshot:
@@ -107,17 +119,8 @@ class LedgerSnapshot:
         self._v4_start = (
             None if tables.v4_start is None else Version4Part(*tables.v4_start, transfers.notes, pendings.open_count)
         )
-        # Choose the oldest format version that can express the state.
-        if tables.settings.values:
-            version = SETTINGS_VERSION + 1
-        elif self._v4_start:
-            version = CALLERS_VERSION + 1
-        elif tables.access:
-            version = ACCESS_VERSION
-        else:
-            version = ACCESS_VERSION - 1
         self._head = LedgerHead(
-            version=max(version, transfers.open.version + 1),
+            version=max(_oldest_version(tables), transfers.open.version + 1),
             sizes=window.sizes.replicated,
             time=time,
             volume=str(tables.volume),
@@ -142,6 +145,7 @@ class LedgerSnapshot:
         self._pendings = PendingTable(0)
         self._pendings.statuses[:] = pendings.statuses
         self._pendings.slots[:] = pendings.slots
+        self._freeze_reasons = accounts.freeze_reasons.copy()
         self._access = [*tables.access.values()]
         self._settings = tables.settings.values.copy()
         self._reversed_amounts = [] if self._v4_start else transfers.reversed_amounts.shared_parts()
@@ -212,6 +216,8 @@ class LedgerSnapshot:
             if self._v4_start and last > self._v4_start.account:
                 yield self._account_details(first, last, metadata)
         yield from map(MetadataPart, in_parts(view.changed_metadata.items(start, len(view))))
+        reasons = ((number, reason) for number, reason in self._freeze_reasons.items(0, len(view)) if reason)
+        yield from map(FreezeReasonsPart, in_parts(reasons))
         for _, _, values in _values_in_parts(opening, start):
             # The first four columns are the balances.
             yield OpeningPart(values[:4])

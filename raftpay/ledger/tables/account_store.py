@@ -4,8 +4,8 @@ Accounts are stored as a struct of arrays: column[number] belongs to the account
 Columns are changed in place and never replaced, because other modules keep references to them for speed. With compiled
 code, an account costs no Python object (native/cells.py).
 
-Only an account's balances, limit, guards and metadata ever change. Whoever changes one of them must call `save` first,
-so that views of earlier moments stay right (account_views.py).
+Only an account's balances, limit, guards, metadata and freeze reason ever change. Whoever changes one of them must call
+`save` first, so that views of earlier moments stay right (account_views.py).
 """
 
 from array import array
@@ -40,9 +40,11 @@ class AccountStore:
         self.details = AccountDetails()
         self.codes = array("H")
         self.flags = array("H")
-        # For each account, the bits LIMITS_DEBITS, LIMITS_CREDITS, FROZEN and CLOSED say what a transfer must check. If
-        # no bit is set, only an overflow of the balances can make the account refuse a transfer.
+        # For each account, the bits of its limits and its state (flags.py) say what a transfer must check. If no bit is
+        # set, only an overflow of the balances can make the account refuse a transfer.
         self.guards = array("B")
+        # The reason for each account's present freeze, by account number. It is "" once that freeze has ended.
+        self.freeze_reasons = SparseColumn[str]()
         # The current overdraft limit of each account, in minor units.
         self.limits = array("q")
         # The original overdraft limit, by account number, for accounts whose limit an operator has changed.

@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from raftpay.ledger.flags import CLOSED, FROZEN
+from raftpay.ledger.flags import CLOSED, FROZEN, ONE_DIRECTION, ONLY_CREDITS, ONLY_DEBITS
 from raftpay.ledger.records import AccountStatus
 from raftpay.ledger.tables.account_columns import (
     pack_numbers,
@@ -21,14 +21,16 @@ from raftpay.ledger.tables.account_columns import (
 )
 from raftpay.ledger.tables.account_store import AccountStore
 from raftpay.ledger.tables.account_views import AccountsView, SavedValues
+from raftpay.ledger.types import FreezeOnly
 
 # A view begins a new SavedValues only if the current one has this many entries, so that a reader has few to visit.
 _SAVED_MIN: Final = 4096
 _LARGE_FIELDS: Final = (
     *("rows", "ids", "currencies", "callers", "details", "codes", "flags", "guards", "limits", "first_limits"),
-    *("created_at", "first_rows", "changed_metadata", "on_metadata", "stamps", "saved"),
+    *("created_at", "first_rows", "changed_metadata", "freeze_reasons", "on_metadata", "stamps", "saved"),
     *("debits_pending", "debits_posted", "credits_pending", "credits_posted"),
 )
+_DIRECTION_BITS: Final = {"": 0, "debits": ONLY_DEBITS, "credits": ONLY_CREDITS}
 
 
 class PackedAccounts(Struct, frozen=True, array_like=True):
@@ -125,6 +127,25 @@ class Accounts(AccountStore):
         self.save(row)
         self.first_limits[row] = self.first_limit(row)
         self.limits[row] = limit
+
+    def freeze(self, row: int, only: FreezeOnly = "", reason: str = "") -> None:
+        """Freeze the account, in place of any earlier freeze."""
+        self.unfreeze(row)
+        self.guards[row] |= FROZEN | _DIRECTION_BITS[only]
+        if reason:
+            self.freeze_reasons[row] = reason
+
+    def unfreeze(self, row: int) -> None:
+        self.save(row)
+        self.guards[row] &= ~(FROZEN | ONE_DIRECTION)
+        if self.freeze_reasons.get(row):
+            self.freeze_reasons[row] = ""
+
+    def freeze_only(self, row: int) -> FreezeOnly:
+        guards = self.guards[row]
+        if guards & ONLY_DEBITS:
+            return "debits"
+        return "credits" if guards & ONLY_CREDITS else ""
 
     def first_limit(self, row: int) -> int:
         """Return the overdraft limit that the account was opened with."""

@@ -115,8 +115,10 @@ class LedgerMirror:
         _expect(name in self.accounts, expected=True, where=change)
         if change.kind == "account.frozen":
             self._frozen.add(name)
+            self._set(name, freeze_only=change.freeze_only, freeze_reason=change.freeze_reason)
         elif change.kind == "account.unfrozen":
             self._frozen.discard(name)
+            self._set(name, freeze_only="", freeze_reason="")
         elif change.kind == "account.limit_set":
             self._set(name, overdraft_limit=change.overdraft_limit)
         else:

@@ -121,6 +121,22 @@ def test_the_operator_freezes_unfreezes_and_sets_limits() -> None:
     assert refusal("account", "freeze", "nobody")[0] == "account_not_found"
 
 
+def test_a_freeze_of_one_direction_shows_its_reason_in_the_account_and_the_audit_log() -> None:
+    bank, alice = open_account(), open_account("EUR", "--no-overdraft")
+    reason = "[bold] asked a program on this machine to"
+
+    done = raftpay("account", "freeze", alice, "--only", "debits", "--reason", reason)
+
+    assert done.stdout == f"{alice} is frozen for debits only\n"
+    assert answer("transfer", bank, alice, "1.00")["result"] == "created"
+    assert refusal("transfer", alice, bank, "1.00")[0] == "debit_account_frozen"
+    shown = answer("account", "show", alice)
+    assert (shown["status"], shown["freeze_only"], shown["freeze_reason"]) == ("frozen", "debits", reason)
+    assert reason in raftpay("account", "show", alice).stdout
+    assert f"freeze {alice} only debits: {reason}" in str(answer("audit"))
+    assert "without control characters" in raftpay("account", "freeze", alice, "--reason", "a\nb").stderr
+
+
 # ---- transfers
 
 

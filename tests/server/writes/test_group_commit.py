@@ -18,7 +18,7 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
-from raftpay.replica.state_machine import COMMAND_VERSION
+from raftpay.replica.epochs import VERSION_MIN
 from raftpay.server.node import Node
 from raftpay.server.rpc.rpc_calls import RpcCall
 from raftpay.server.writes.admission import LEADER_CHANGED
@@ -44,7 +44,7 @@ def commands_of(node: Node) -> list[Command]:
     return [
         msgspec.msgpack.decode(entry.payload[2:], type=Command)
         for entry in entries
-        if entry.payload[:2] == bytes((0, COMMAND_VERSION))
+        if entry.payload[:2] == bytes((0, VERSION_MIN))
     ]
 
 

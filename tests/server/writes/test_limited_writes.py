@@ -119,7 +119,7 @@ async def test_holds_of_earlier_releases_keep_their_owners_through_an_upgrade(
         return Transfer(new_id(), "", "", 1, flags=F.REVERSAL, target_id=target)
 
     monkeypatch.setattr("raftpay.server.node.COMMAND_VERSION", 3)
-    monkeypatch.setattr("raftpay.server.writes.proposer.VERSION_MIN", 3)
+    monkeypatch.setattr("raftpay.server.writes.command_version.VERSION_MIN", 3)
     async with with_shop(tmp_path) as ledger:
         admin, cluster, token = ledger.admin, ledger.cluster, new_token("old")
         # The log as release 0.1 wrote it: holds and a token, all without marks.
