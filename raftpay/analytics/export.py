@@ -209,7 +209,7 @@ def backup_source(
         yield ExportSource(state.replica, state.cluster_id, state.bootstrap_id, doubt)
 
 
-FORMAT_VERSION: Final = 2
+FORMAT_VERSION: Final = 3
 # These folder names begin with an underscore, because query engines skip such folders.
 _STEPS: Final = "_steps"
 _DONE: Final = "_done"

@@ -23,7 +23,7 @@ import msgspec
 import numpy as np
 
 from raftpay.analytics.sql import configure_connection, load_recent, part_of
-from raftpay.analytics.sql_views import CARD_COLUMNS, MARKED_ACCOUNTS, views
+from raftpay.analytics.sql_views import CARD_COLUMNS, FREEZE_COLUMNS, MARKED_ACCOUNTS, views
 from raftpay.errors import StorageError
 from raftpay.history.columns import ACCOUNTS, BALANCES, Numbers, SegmentColumns, TableColumns, pieces_of
 from raftpay.history.parquet.store import memory_file, quoted
@@ -65,8 +65,8 @@ _QUERIES: Final = {
         f"FROM (SELECT *, first_row + legs AS row FROM transactions) WHERE {_ROWS}"
     ),
     "account_changes": (
-        f"SELECT row, account, kind, overdraft_limit, {_TIME}, caller, {_METADATA}, is_internal "
-        f"FROM account_changes WHERE {_ROWS}"
+        f"SELECT row, account, kind, overdraft_limit, {_TIME}, caller, {_METADATA}, is_internal, "
+        f"{', '.join(FREEZE_COLUMNS)} FROM account_changes WHERE {_ROWS}"
     ),
 }
 EXPORTED_TABLES: Final = tuple(_QUERIES)
@@ -84,6 +84,7 @@ class ExportLayout:
     """The format options that all files of one export share."""
 
     # The format version. Version 1 lacks `is_internal` and all later columns, and has wrong times for audit events.
+    # Version 2 lacks the direction and the reason of a freeze.
     version: int
     # Whether the export includes raftpay's own bookkeeping rows.
     internal: bool
@@ -184,8 +185,13 @@ def empty_files(tables: Sequence[str], layout: ExportLayout) -> Iterator[bytes]:
 
 def _select(connection: DuckDBPyConnection, table: str, layout: ExportLayout, *, rows: range, accounts: range) -> None:
     """Create the DuckDB table `exported`, with what the export's `table` gets from these rows and accounts."""
-    added_in_version_2 = ("is_internal", *(CARD_COLUMNS if table == "transfers" else ()))
-    columns = "*" if layout.version > 1 else f"* EXCLUDE ({', '.join(added_in_version_2)})"
+    # An export keeps the columns of the version with which it began.
+    later_columns: list[str] = []
+    if layout.version < 2:
+        later_columns += ("is_internal", *(CARD_COLUMNS if table == "transfers" else ()))
+    if layout.version < 3 and table == "account_changes":
+        later_columns += FREEZE_COLUMNS
+    columns = f"* EXCLUDE ({', '.join(later_columns)})" if later_columns else "*"
     query = _QUERIES[table].format(rows=rows, accounts=accounts)
     condition = "true" if layout.internal else "NOT is_internal"
     connection.execute(f"CREATE OR REPLACE TABLE exported AS SELECT {columns} FROM ({query}) WHERE {condition}")

@@ -19,6 +19,7 @@ from raftpay.ledger import (
     AuditEvent,
     Command,
     CreateAccounts,
+    FreezeAccount,
     Ledger,
     Operate,
     OperatorAction,
@@ -26,6 +27,7 @@ from raftpay.ledger import (
     TransferRecord,
 )
 from raftpay.ledger.slices import run_slices
+from raftpay.reconcile.events import events_since
 from raftpay.storage.disk import RealDisk
 from tests.history.histories import STORE, run
 from tests.reconcile.parted_ledgers import ACCOUNTS, ACTIONS, DAY_NS, SIZES
@@ -53,6 +55,33 @@ def test_sealed_audit_rows_give_units_and_periods_and_show_no_metadata(version, 
     assert (rows("FROM units"), rows("FROM period")) == ([("USDC", 6)], [(date(1970, 1, 5), -120)])
     assert rows("SELECT DISTINCT metadata::TEXT FROM transfers") == [("{}",)]
     assert [record.metadata for record in sent.items] == [{}] * 28
+
+
+def test_an_account_has_its_present_freeze_and_its_changes_have_the_earlier_ones(tmp_path):
+    archive = Archive.open(RealDisk(tmp_path), "pay-1", STORE)
+    ledger = Ledger(SealedFiles(archive), sizes=SIZES)
+    changes = [
+        FreezeAccount("ann", "debits", 'Prüfung "7"'),
+        FreezeAccount("ben", "credits", "moving"),
+        Operate(OperatorAction.UNFREEZE, "ben"),
+        *[None] * 20,
+    ]
+    for request in [CreateAccounts(ACCOUNTS), *(AuditEvent("eve", "some action", change) for change in changes)]:
+        ledger.apply(Command(ledger.time + DAY_NS, [request]))
+        for segment in ledger.segments():
+            run(archive.seal(segment.rows()))
+            ledger.drop_before(segment.number + 1)
+    events = [event for event in events_since(ledger, 0) if event.kind == "account.frozen"]
+    archive.close()
+
+    def rows(query):
+        return list(run_sql(tmp_path, ChainReader(RealDisk(tmp_path), STORE).manifests("pay-1"), query).rows)
+
+    ann, ben = ("ann", "debits", 'Prüfung "7"'), ("ben", "credits", "moving")
+    assert [(event.account_id, event.freeze_only, event.freeze_reason) for event in events] == [ann, ben]
+    changed = rows("SELECT account, freeze_only, freeze_reason FROM account_changes ORDER BY row")
+    assert changed == [ann, ben, ("ben", None, None)]
+    assert rows("SELECT id, freeze_only, freeze_reason FROM accounts WHERE freeze_reason IS NOT NULL") == [ann]
 
 
 def test_an_account_has_its_current_overdraft_limit(tmp_path):

@@ -314,7 +314,7 @@ def test_a_test_copy_never_continues_the_export_of_its_original(path, tmp_path, 
         exported(opened(restored(path, tmp_path, is_copy=True)), out)
 
 
-@pytest.mark.parametrize("version", [1, 2])
+@pytest.mark.parametrize("version", [1, 2, 3])
 def test_each_table_exists_while_empty_and_keeps_one_schema(path, out, monkeypatch, version):
     from pyarrow.parquet import read_schema  # noqa: PLC0415 - only long tests have it
 
@@ -327,7 +327,8 @@ def test_each_table_exists_while_empty_and_keeps_one_schema(path, out, monkeypat
 
     for name in EXPORTED_TABLES:
         (schema,) = {str(read_schema(file)) for file in out.glob(f"{name}/*/*")}
-        assert ("is_internal" in schema) == (version == 2)
+        assert ("is_internal" in schema) == (version >= 2)
+        assert ("freeze_only" in schema) == (version >= 3 and name == "account_changes")
 
 
 @pytest.mark.parametrize("name", EXPORTED_TABLES)
@@ -387,7 +388,7 @@ def test_a_target_whose_records_are_unusable_is_left_alone(path, whole, out):
     newest = min(out.glob("_steps/*"))
 
     for text, error in (
-        ('{"version": 3}', FormatVersionError),
+        ('{"version": 4}', FormatVersionError),
         ('{"version": 1}', CorruptionError),
         ("", CorruptionError),
     ):
