@@ -6,6 +6,8 @@ import msgspec
 from msgspec import Struct
 
 from raftpay import Account, AccountFlag, Outcome, RaftpayError, Transaction, Transfer, TransferFlag, from_json, to_json
+from raftpay.ledger.freezes import freeze_complaint
+from raftpay.ledger.types import FreezeOnly
 
 # An index of PostgreSQL takes about 2,700 bytes, and a character has up to four.
 KEY_LENGTH_MAX: Final = 255
@@ -16,10 +18,15 @@ class OutboxError(RaftpayError):
 
 
 class Freeze(Struct, frozen=True, omit_defaults=True):
-    """A request to freeze the account `id`, or with `frozen=False` to unfreeze it. It needs the outbox's controller."""
+    """A request to freeze the account `id`, or with `frozen=False` to unfreeze it. It needs the outbox's controller.
+
+    `only` and `reason` are those of `Client.operate`. A freeze replaces any earlier one.
+    """
 
     id: str
     frozen: bool = True
+    only: FreezeOnly = ""
+    reason: str = ""
 
 
 type Request = Account | Transfer | Transaction | Freeze
@@ -90,6 +97,8 @@ def encode(request: Request) -> str:
     if isinstance(request, Freeze):
         if type(request.id) is not str or type(request.frozen) is not bool:
             raise OutboxError(f"found {request!r}, expected the id of an account and True or False")
+        if complaint := freeze_complaint(request.only, request.reason, is_freeze=request.frozen):
+            raise OutboxError(": ".join(complaint))
         return msgspec.json.encode(request).decode()
     text = to_json(request)
     flags = AccountFlag if isinstance(request, Account) else TransferFlag

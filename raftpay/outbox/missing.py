@@ -68,6 +68,15 @@ class MissingEntries[Tx]:
                 times[place] = None if record is None else _time_of(requests[place], record)
         return times
 
+    async def _would_lift_a_freeze(self, freeze: Freeze) -> bool:
+        """Return whether this freeze would let a direction pass that the account's present freeze stops."""
+        if not freeze.only:
+            return False
+        controller = self._binding.require_controller()
+        reader = await self._binding.writer(controller, self._ledger_id, self._lineage, deadline_s=DEADLINE_S)
+        (record,) = await result_of(reader.lookup_accounts([freeze.id], read="linearizable"))
+        return record is not None and record.status != "open" and record.freeze_only != freeze.only
+
     async def _unmark(self, times: Sequence[tuple[int, int]]) -> None:
         """Store the time that each entry has in this ledger, on which the comparison after the next loss relies."""
         if times:
@@ -90,6 +99,9 @@ class MissingEntries[Tx]:
                     first = requests[0]
                     if isinstance(first, Freeze) and not first.frozen and not is_asked:
                         refusals.append(f"the unfreezing of {first.id}: somebody may have frozen the account since")
+                        continue
+                    if isinstance(first, Freeze) and not is_asked and await self._would_lift_a_freeze(first):
+                        refusals.append(f"the freeze of only the {first.only} of {first.id}: it would lift another")
                         continue
                     client = self._binding.require_controller() if isinstance(first, Freeze) else self._binding.client
                     writer = await self._binding.writer(
@@ -215,4 +227,12 @@ def _time_of(request: Request, record: Any) -> int | None:
     if not isinstance(request, Freeze):
         return record.created_at
     # An account does not say when it was frozen. A time that is too late only causes another lookup.
-    return time.time_ns() if (record.status == "frozen") == request.frozen else None
+    return time.time_ns() if _is_in_effect(request, record) else None
+
+
+def _is_in_effect(freeze: Freeze, account: AccountRecord) -> bool:
+    if not freeze.frozen:
+        return account.status != "frozen"
+    # A freeze without a reason is not repeated merely to remove somebody else's.
+    has_reason = freeze.reason in ("", account.freeze_reason)
+    return account.status == "frozen" and account.freeze_only == freeze.only and has_reason

@@ -80,7 +80,8 @@ async def create_all(client: AnyClient, requests: Sequence[Request], deadline_s:
     """Send requests of one kind. Several freezes are not sent together, so pass those one at a time."""
     if isinstance(first := requests[0], Freeze):
         action = OperatorAction.FREEZE if first.frozen else OperatorAction.UNFREEZE
-        return [await result_of(client.operate(action, first.id, deadline_s=deadline_s))]
+        outcome = client.operate(action, first.id, only=first.only, reason=first.reason, deadline_s=deadline_s)
+        return [await result_of(outcome)]
     create = getattr(client, _METHODS[type(first)])
     return list(await result_of(create(list(requests), deadline_s=deadline_s, sent_before=True)))
 

@@ -30,7 +30,7 @@ class RunningShop:
         self._sql("CREATE TABLE orders (id TEXT PRIMARY KEY, kind TEXT, state TEXT, handled INTEGER)")
         self._sql("CREATE TABLE booked (id TEXT PRIMARY KEY)")
         self._sql("CREATE TABLE undone (id TEXT)")
-        self.outbox = Outbox(self._sessions, client)
+        self.outbox = Outbox(self._sessions, client, controller=client)
         self.outbox.handler(settle)
         self.outbox.on_lost(write_off)
         self.outbox.on_event("transfer.made", undo=unbook)(book)

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftpay import Client, Transfer
-from raftpay.outbox import OutboxError
+from raftpay.outbox import Freeze, OutboxError
 from tests.manual import block
 from tests.outbox.running_shop import ACCOUNTS, BANK, FLOAT, RunningShop
 from tests.outbox.sites import Site, background_loop
@@ -203,6 +203,23 @@ def test_the_outbox_repeats_what_was_lost_by_accident_once_writes_are_admitted(d
 
     check(shop, live, declined=["too-late"])
     assert shop.undone == set(lost[1:])
+
+
+@pytest.mark.long
+def test_a_lost_freeze_of_one_direction_is_repeated_unless_it_would_lift_another(deploy):
+    site, shop = deploy()
+    site.cut_off_backup()
+    shop.pay(Freeze(FLOAT, only="debits", reason="review"), Freeze("supplier", only="credits"))
+    restore(site)
+    with site.client() as client:
+        assert client.operate("freeze", "supplier", reason="court order")
+
+    site.admit()
+
+    shop.wait_for_pause("it would lift another")
+    with site.client() as client:
+        freezes = [(one.freeze_only, one.freeze_reason) for one in client.lookup_accounts([FLOAT, "supplier"])]
+    assert (freezes, shop.missing()) == ([("debits", "review"), ("", "court order")], ["supplier"])
 
 
 @pytest.mark.long

@@ -203,6 +203,13 @@ def test_a_freeze_keeps_its_place_among_the_payments(app):
     assert app.work() == ["a done", "ann done", "b declined", "ann done", "c done"]
 
 
+def test_a_freeze_of_debits_lets_credits_pass(app):
+    for request in Freeze("ann", only="debits", reason="review"), pay("out"), Transfer("in", "bank", "ann", 1):
+        app.add(request, key="ann")
+
+    assert app.work() == ["ann done", "out declined", "in done"]
+
+
 def test_an_amount_that_came_from_a_balance_is_stored_for_a_repeat(app):
     app.add(Transfer("some", "ann", "shop", 30, flags=TransferFlag.BALANCING_DEBIT), key="ann")
     app.add(Transaction("rest", [pay(""), Transfer("", "ann", "shop", None, flags=TransferFlag.TAKE_REST)]), key="ann")
@@ -273,6 +280,8 @@ def test_what_can_never_be_sent_is_refused_while_the_transaction_can_roll_back(a
         (Transfer("a", "ann", "shop", 1, flags=TransferFlag.LINKED), {}, OutboxError, "Add a Transaction"),
         (Transfer("a", "ann", "shop", 1, flags=TransferFlag.IMPORTED), {}, OutboxError, "IMPORTED"),
         (Freeze(17), {}, OutboxError, "id of an account"),
+        (Freeze("ann", only="debit"), {}, OutboxError, 'expected "debits" or "credits"'),
+        (Freeze("ann", frozen=False, reason="paid"), {}, OutboxError, "another action than a freeze"),
         (pay("a"), {"key": 17}, OutboxError, "key: found 17"),
         (pay("a"), {"key": "k" * 256}, OutboxError, "1 to 255"),
         (pay("a"), {"key": "other", "needs": earlier}, OutboxError, "entry that it needs"),
