@@ -417,12 +417,31 @@ class WriteMethods(ClientCore):
         Raises Rejected if a different number is already recorded for `code`, if it has accounts and `in_use` is not
         set, or if it has amounts in a closed period.
         """
-        request = rows.NewUnit(code, decimals, in_use) if in_use else cast(rows.NewUnit, UnitDecimals(code, decimals))
-        _, refusal = await self._ask(Operations.set_unit, request, deadline_s=deadline_s)
+        request = rows.NewUnit(code, decimals, in_use)
+        try:
+            _, refusal = await self._ask(Operations.set_unit, request, deadline_s=deadline_s)
+        except Rejected as error:
+            if error.code != "unsupported":
+                raise
+            # A leader of 0.13.0 takes only the shorter request, and checks nothing.
+            await self._check_unit_is_unused(request, deadline_s)
+            request = cast(rows.NewUnit, UnitDecimals(code, decimals))
+            _, refusal = await self._ask(Operations.set_unit, request, deadline_s=deadline_s)
         if refusal == SettingResult.CONFLICT:
             raise invalid("decimals", f"{code} has others, which never change: see `raftpay unit list`")
         if refusal:
             raise Rejected("the ledger has 4,096 units, and records no more", code="limit")
+
+    async def _check_unit_is_unused(self, unit: rows.NewUnit, deadline_s: float | None) -> None:
+        ask = partial(self._ask, request=rows.ReadRequest(), read="linearizable", deadline_s=deadline_s)
+        if not unit.decimals or unit.code in await ask(Operations.units):
+            return
+        if any(line.currency == unit.code for line in (await ask(Operations.trial_balance)).totals):
+            raise Rejected(
+                f"{unit.code} already has accounts, and the leader's release cannot check what its decimals would "
+                "change. Nothing was recorded. Upgrade all nodes first",
+                code="unsupported",
+            )
 
 
 def _cause_of(error: ClientError) -> ClientError:
