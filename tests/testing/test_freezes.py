@@ -26,6 +26,14 @@ def test_the_reason_is_in_the_account_the_event_and_the_audit_log(client):
     assert (acted.by, acted.act) == ("(local)", "freeze wallet only debits: Prüfung 7")
 
 
+def test_a_freeze_changes_no_earlier_event(client):
+    before = list(client.changes("start", follow=False))
+
+    assert client.operate("freeze", "wallet", only="debits", reason="review")
+
+    assert list(client.changes("start", follow=False))[: len(before)] == before
+
+
 @pytest.mark.parametrize(("only", "available"), [("", [0, 0, 0]), ("debits", [0, 50, 0]), ("credits", [50, 0, None])])
 def test_nothing_is_available_in_the_direction_that_is_frozen(client, only, available):
     ids = ["wallet", "loan", "bank"]

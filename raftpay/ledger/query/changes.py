@@ -576,6 +576,8 @@ class _Page:
         record: AccountRecord = replace(
             now,
             overdraft_limit=self._accounts.first_limit(account),
+            freeze_only="",
+            freeze_reason="",
             status="closed" if now.flags & OPENED_CLOSED else "open",
             debits_pending=0,
             debits_posted=0,
