@@ -36,15 +36,16 @@ class ActivityLineView(Struct, gc=False):
 
 
 def _view(line: ActivityLine, units: Units) -> ActivityLineView:
+    # The properties of a line are mostly avoided, because each call takes time.
     transfer = line.transfer
     return ActivityLineView(
         line.kind if transfer.flags else "payment",
         str(line.amount),
-        line.counterparty,
+        transfer.credit_account if line.is_debit else transfer.debit_account,
         transfer.transaction_id,
-        str(line.balance),
+        str(line.credits_posted - line.debits_posted),
         transfer.pending_status,
-        str(line.held) if transfer.remaining else "0",
+        str(transfer.remaining) if transfer.remaining else "0",
         TransferView.of(transfer, units),
     )
 

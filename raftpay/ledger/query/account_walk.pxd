@@ -1,4 +1,5 @@
 cimport cython
+from raftpay.ledger cimport row_arithmetic, row_cells
 from raftpay.ledger.row_cells cimport RowCells
 from raftpay.ledger.tables.row_store cimport RowStore
 from raftpay.native cimport cells
@@ -26,5 +27,9 @@ cdef int _prefetch(RowStore transfers, long number) except -1
 @cython.locals(walk=AccountWalk, start=long, end=long, step=long, position=long)
 @cython.locals(transfers=RowStore, columns=RowCells, number=long, offset=long)
 cdef _recent_rows(tables, long account, query, long looked_at_max)
+@cython.locals(transfers=RowStore, columns=RowCells, move=row_cells.Row, position=long, wanted=long, number=long)
+@cython.locals(debits_pending=cells.Number, debits_posted=cells.Number, pending=cells.Number, posted=cells.Number)
+@cython.locals(credits_pending=cells.Number, credits_posted=cells.Number, balances=list)
+cdef list _balances_after(tables, long account, list positions, long step)
 cpdef tuple next_part(first, last, base, bint newest_first)
 cpdef joined_rows(earlier, later)

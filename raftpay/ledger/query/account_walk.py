@@ -8,6 +8,7 @@ from bisect import bisect_left
 
 from msgspec.structs import replace
 
+from raftpay.ledger import row_arithmetic, row_cells
 from raftpay.ledger.flags import EXPIRY, NOTE, PENDING, SUCCESSOR
 from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.sealed_history import AccountRows, Balances, RowQuery, SealedHistory
@@ -133,7 +134,33 @@ def _recent_rows(tables: LedgerTables, account: int, query: RowQuery, looked_at_
         if walk.look_at(block.at(offset, number), columns.flags(offset)):
             positions.append(position)
         position += step
-    if query.with_balances:
-        # `balances_at` needs ascending positions.
-        walk.balances = tables.histories.balances_at(account, positions[::step])[::step]
+    if query.with_balances and positions:
+        walk.balances = _balances_after(tables, account, positions, step)
     return walk.result(numbers[position] if start <= position < end else None)
+
+
+def _balances_after(tables: LedgerTables, account: int, positions: list[int], step: int) -> list[Balances]:
+    """Return the account's balances after the rows at `positions`, which ascend if `step` is 1, and descend if -1."""
+    transfers = tables.transfers
+    numbers = tables.histories.rows[account]
+    position = positions[0]
+    debits_pending, debits_posted, credits_pending, credits_posted = tables.histories.balances_at(account, position)
+    move = row_cells.Row()
+    balances = []
+    for wanted in positions:
+        while position != wanted:
+            # Going forward adds the next row, and going back takes this one away.
+            number = numbers[position + 1 if step > 0 else position]
+            columns = transfers.cells_of(number)
+            columns.read_move(number - columns.first, move)
+            pending = step * row_arithmetic.pending_change(move.flags, move.amount, move.target_amount)
+            posted = step * row_arithmetic.posted_change(move.flags, move.amount)
+            if move.debit == account:
+                debits_pending += pending
+                debits_posted += posted
+            else:
+                credits_pending += pending
+                credits_posted += posted
+            position += step
+        balances.append((debits_pending, debits_posted, credits_pending, credits_posted))
+    return balances

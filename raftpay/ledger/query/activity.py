@@ -7,38 +7,58 @@ on which they begin, so few states take a further read.
 
 from collections.abc import Sequence
 
-from raftpay.ledger.flags import CONTINUING, ENDING, PENDING, VOID
-from raftpay.ledger.query.reply_records import transfer_record
-from raftpay.ledger.query.transfer_status import HoldState, TransferStatusReader
+from raftpay.ledger.flags import CONTINUING, ENDING, PENDING, SUCCESSOR, VOID
+from raftpay.ledger.query import reply_records
+from raftpay.ledger.query.transfer_status import HoldState
 from raftpay.ledger.records import ActivityLine
 from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.sealed_history import AccountRows, TargetTotals
-from raftpay.ledger.slices import Slices
-from raftpay.ledger.system_rows import hold_id, is_successor
+from raftpay.ledger.system_rows import hold_id
 from raftpay.ledger.tables.accounts import Accounts
 
 
-def has_line(row: LedgerRow) -> bool:
-    flags = row.flags
-    return not flags or not (flags & VOID or is_successor(flags))
+def _has_line(flags: int) -> bool:
+    return not flags & VOID and flags & SUCCESSOR != SUCCESSOR
+
+
+def has_lines(rows: Sequence[LedgerRow]) -> bool:
+    for row in rows:  # noqa: SIM110 - Cython allows no generator here
+        if _has_line(row.flags):
+            return True
+    return False
+
+
+def states_among(rows: Sequence[LedgerRow]) -> tuple[dict[str, HoldState], list[LedgerRow]]:
+    """Return, by id, the states of the holds that these rows end for good, and the first rows of the other holds."""
+    endings = {}
+    holds = []
+    for row in rows:
+        flags = row.flags
+        if flags & PENDING:
+            holds.append(row)
+        elif flags & ENDING and not flags & CONTINUING:
+            endings[row.link] = row
+    states = {}
+    for hold in holds:
+        ending = endings.get(hold.row)
+        if ending is not None:
+            states[hold_id(hold.id)] = HoldState.ended(hold, TargetTotals(ending.flags, ending.amount))
+    return states, [hold for hold in holds if _has_line(hold.flags) and hold.id not in states]
 
 
 def activity_lines(
-    accounts: Accounts, status: TransferStatusReader, account: int, page: AccountRows
-) -> Slices[list[ActivityLine]]:
-    """Return the lines for the rows of `page`, which must have the account's balances."""
-    holds = [row for row in page.rows if row.flags & PENDING]
-    states = _ended_among(holds, page.rows) if holds else {}
-    if others := [hold for hold in holds if has_line(hold) and hold.id not in states]:
-        states |= yield from status.states(others)
+    accounts: Accounts, account: int, page: AccountRows, states: dict[str, HoldState]
+) -> list[ActivityLine]:
+    """Return the lines for the rows of `page`, which must have the account's balances. `states` has its holds."""
+    rows = page.rows
+    balances = page.balances
     lines = []
-    for row, (debits_pending, debits_posted, credits_pending, credits_posted) in zip(
-        page.rows, page.balances, strict=True
-    ):
+    for index in range(len(rows)):
+        row = rows[index]
         flags = row.flags
-        if flags and not has_line(row):
+        if not _has_line(flags):
             continue
-        record = transfer_record(accounts, row, "", None)
+        record = reply_records.transfer_record(accounts, row, "", None)
         amount = row.amount
         if flags & PENDING:
             state = states[row.id]
@@ -46,17 +66,8 @@ def activity_lines(
             amount = state.total
         is_debit = row.debit == account
         signed = -amount if is_debit else amount
+        debits_pending, debits_posted, credits_pending, credits_posted = balances[index]
         lines.append(
             ActivityLine(record, signed, is_debit, debits_pending, debits_posted, credits_pending, credits_posted)
         )
     return lines
-
-
-def _ended_among(holds: Sequence[LedgerRow], rows: Sequence[LedgerRow]) -> dict[str, HoldState]:
-    """Return, by id, the state of each hold that one of `rows` ends for good. `holds` are rows of holds."""
-    endings = {row.link: row for row in rows if row.flags & ENDING and not row.flags & CONTINUING}
-    return {
-        hold_id(hold.id): HoldState.ended(hold, TargetTotals(ending.flags, ending.amount))
-        for hold in holds
-        if (ending := endings.get(hold.row))
-    }

@@ -22,7 +22,7 @@ from raftpay.ledger.flags import NOTE
 from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
 from raftpay.ledger.query.account_listing import AccountLister
 from raftpay.ledger.query.account_walk import account_rows
-from raftpay.ledger.query.activity import activity_lines, has_line
+from raftpay.ledger.query.activity import activity_lines, has_lines, states_among
 from raftpay.ledger.query.history import RowHistory
 from raftpay.ledger.query.id_order import IdOrder
 from raftpay.ledger.query.receipts import stored_receipts
@@ -370,14 +370,17 @@ class Queries:
             cursor = _cursor_after(found, query)
             looked_at += found.looked_at
             # Go on if no row has a line. Otherwise the limit 1 would give nothing after a void.
-            if not cursor or looked_at >= ACCOUNT_ITEMS_PER_PAGE_MAX or any(map(has_line, found.rows)):
+            if not cursor or looked_at >= ACCOUNT_ITEMS_PER_PAGE_MAX or has_lines(found.rows):
                 break
             query = replace(query, cursor=cursor)
             yield
         if not found.rows:
             return Page([], cursor)
+        states, other_holds = states_among(found.rows)
+        if other_holds:
+            states |= yield from self._status.states(other_holds)
         accounts = self._tables.accounts
-        return Page((yield from activity_lines(accounts, self._status, accounts.rows[query.account_id], found)), cursor)
+        return Page(activity_lines(accounts, accounts.rows[query.account_id], found, states), cursor)
 
     def balance_at(self, account_id: str, time: int) -> Slices[BalanceRecord | None]:
         """Return the balances that the account had at `time`, or None if the account did not exist then."""

@@ -158,7 +158,7 @@ class RecentHistory:
         """Return the account's balances right after one of its rows. After its last row, they are the current ones."""
         rows = self._tables.histories.rows[account]
         if rows[-1] != row:
-            return self._tables.histories.balances_at(account, [bisect_left(rows, row)])[0]
+            return self._tables.histories.balances_at(account, bisect_left(rows, row))
         debits_pending, debits_posted, credits_pending, credits_posted = self._tables.accounts.balance_columns()
         return debits_pending[account], debits_posted[account], credits_pending[account], credits_posted[account]
 
@@ -167,7 +167,7 @@ class RecentHistory:
         position = self._tables.histories.last_not_after(account, time)
         if position is None:
             return None
-        balances = self._tables.histories.balances_at(account, [position])[0]
+        balances = self._tables.histories.balances_at(account, position)
         return AccountRow(self._row_at(account, position), balances)
 
     def _row_at(self, account: int, position: int) -> LedgerRow:

@@ -11,7 +11,6 @@ may be hundreds of thousands of them.
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
 from typing import Final
 
 from raftpay.ledger.flags import EXPIRY
@@ -80,29 +79,17 @@ class AccountHistories:
                     break
         return timestamp
 
-    def balances_at(self, account: int, positions: Sequence[int]) -> list[Balances]:
-        """Return the account's balances after the rows at `positions`, ascending indexes into its row list."""
+    def balances_at(self, account: int, position: int) -> Balances:
+        """Return the account's balances after the row at `position`, an index into its row list."""
         rows = self.rows[account]
-        answers = list[Balances]()
-        # `balances` are those after the first `done` rows. `done` starts so far back that the first position is always
-        # computed from stored balances.
-        balances = (0, 0, 0, 0)
-        done = -CHECKPOINT_ROWS
-        for position in positions:
-            count = position + 1
-            sign = 1
-            # Go on from the previous answer, or go back from the next stored balances if those are nearer. They are at
-            # the next multiple of CHECKPOINT_ROWS, or else after the account's last row.
-            stored_count = min(count + -count % CHECKPOINT_ROWS, len(rows))
-            if stored_count - count < count - done:
-                balances = self._stored_balances(account, stored_count)
-                done = stored_count
-                sign = -1
-            for block, offset in self._transfers.places(rows[min(done, count) : max(done, count)]):
-                balances = _with_row_applied(balances, account, block, offset, sign)
-            done = count
-            answers.append(balances)
-        return answers
+        count = position + 1
+        # Go back from the next stored balances. They are at the next multiple of CHECKPOINT_ROWS, or else after the
+        # account's last row.
+        stored_count = min(count + -count % CHECKPOINT_ROWS, len(rows))
+        balances = self._stored_balances(account, stored_count)
+        for block, offset in self._transfers.places(rows[count:stored_count]):
+            balances = _without_row(balances, account, block, offset)
+        return balances
 
     def _stored_balances(self, account: int, count: int) -> Balances:
         """Return the balances after the account's first `count` rows, which are all its rows or end at a checkpoint."""
@@ -114,10 +101,10 @@ class AccountHistories:
         return debits_pending, debits_posted, credits_pending, credits_posted
 
 
-def _with_row_applied(balances: Balances, account: int, block: RowBlock, offset: int, sign: int) -> Balances:
-    """Return the account's balances with the effect of a row added (`sign` is 1) or subtracted (-1)."""
+def _without_row(balances: Balances, account: int, block: RowBlock, offset: int) -> Balances:
+    """Return the account's balances with the effect of a row subtracted."""
     debits_pending, debits_posted, credits_pending, credits_posted = balances
     pending, posted = block.change(offset)
     if block.debits[offset] == account:
-        return debits_pending + sign * pending, debits_posted + sign * posted, credits_pending, credits_posted
-    return debits_pending, debits_posted, credits_pending + sign * pending, credits_posted + sign * posted
+        return debits_pending - pending, debits_posted - posted, credits_pending, credits_posted
+    return debits_pending, debits_posted, credits_pending - pending, credits_posted - posted
