@@ -818,3 +818,16 @@ def test_a_phone_has_tabs_for_a_finger_and_keeps_the_digits_of_a_sum_together(bu
             return range.getClientRects().length;
         """)
         assert (lines, page.one("#tabs a").rect["height"] >= 44) == (1, True)
+
+
+@pytest.mark.parametrize(("only", "available"), [("debits", "nothing while it is frozen"), ("credits", "no limit")])
+def test_a_freeze_shows_its_direction_and_reason(business, cluster, page, only, available):
+    with Client(cluster.addresses, deadline_s=60) as client:
+        assert client.create_account(Account(f"z:{only}", "EUR"))
+        assert client.operate(OperatorAction.FREEZE, f"z:{only}", only=only, reason=HOSTILE)
+    page.get(business.url)
+
+    assert ledger(page, search=f"z:{only}")[0][1] == f"frozen for {only}"
+    ledger(page, account=f"z:{only}")
+    expected = {"Available": available, "Status": f"frozen for {only}", "Reason for the freeze": HOSTILE}
+    assert figures_of(page).items() >= expected.items()
