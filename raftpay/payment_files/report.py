@@ -3,14 +3,18 @@
 Rejections are appended to REPORT.partial as they arrive, so they can be read even if the command is killed. Once the
 whole file is processed, they replace the previous report. The partial file may also have lines of other commands, which
 were interrupted or run at the same time. So each command makes its report from a private copy of its own lines.
-Losing a report never affects what is paid.
+
+The ledger gives no reason for `id_already_failed` if an early release refused the line, if another caller sent it, or
+if time ran out. The reason is then copied from the previous report. Losing a report never affects what is paid.
 """
 
 import contextlib
+import csv
 import os
 import shutil
 import tempfile
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import islice
 from pathlib import Path
 from typing import Final, TextIO
 
@@ -21,6 +25,8 @@ from raftpay.payment_files import csv_writer
 from raftpay.payment_files.lines import Rejection
 
 COLUMNS: Final = ("line", "id", "result", "iso_reason", "reason")
+# At most this many rejections are loaded from an earlier report.
+_EARLIER_MAX: Final = 100_000
 # This many bytes at the end of a report are searched for the last line break. Every line is shorter than this.
 _TAIL_BYTES: Final = 64 * 1024
 
@@ -31,13 +37,14 @@ class RejectionReport:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.partial_path = path.with_name(path.name + ".partial")
+        self._earlier_by_id: dict[str, Rejection] = {}
         if not os.access(path.parent, os.W_OK):
             raise ConfigError(f"the report {path} cannot be written in that folder: name another with --report")
         for report_file in (self.path, self.partial_path):
             # The new report will replace this path, which must not happen to a link or to a device like /dev/null.
             if report_file.is_symlink() or (exists(report_file) and not is_file(report_file)):
                 raise ConfigError(f"the report {report_file} is not a regular file: name another with --report")
-            _check_is_report(report_file)
+            self._earlier_by_id |= {rejection.id: rejection for rejection in _read_reasons(report_file)}
         # The partial file and then the private copy, once there is a rejection.
         self._files: list[TextIO] = []
         # The number of rejections that this command has written.
@@ -45,6 +52,11 @@ class RejectionReport:
         # The error that stopped the report from being written, or "". It is not raised, because a full disk must not
         # stop payments.
         self.trouble = ""
+
+    def explain(self, rejection: Rejection) -> Rejection:
+        """Return the rejection, taking its reason from an earlier report if the ledger only says "refused before"."""
+        earlier = self._earlier_by_id.get(rejection.id) if rejection.result == "id_already_failed" else None
+        return earlier._replace(line=rejection.line) if earlier else rejection
 
     def add(self, rejections: Iterable[Rejection]) -> None:
         """Append rejections to the partial report, which is created when the first one arrives."""
@@ -105,21 +117,24 @@ class RejectionReport:
                 self._files.pop().close()
 
 
-def _check_is_report(path: Path) -> None:
-    """Raise ConfigError if there is a file at `path` that is not a report, and so must not be replaced."""
+def _read_reasons(path: Path) -> Iterator[Rejection]:
+    """Yield an earlier report's rejections that have a reason. Raises ConfigError if the file is not a report."""
     try:
-        with path.open(encoding="utf-8", errors="replace") as file:
-            header = file.readline(_TAIL_BYTES)
+        with path.open(encoding="utf-8", errors="replace", newline="") as file, contextlib.suppress(csv.Error):
+            # An empty file is accepted as a report, because a run may have been killed before it wrote the header.
+            if (header := file.readline(_TAIL_BYTES)) and header.rstrip("\r\n") != ",".join(COLUMNS):
+                raise ConfigError(
+                    f"{path} is not a report of rejected lines (its header is not {','.join(COLUMNS)}) and is left as "
+                    "it is: move it to a fresh name, or name another with --report"
+                )
+            for row in islice(csv.reader(file), _EARLIER_MAX):
+                match list(map(csv_writer.unescape_cell, row)):
+                    case [_, line_id, result, iso_reason, reason] if result != "id_already_failed":
+                        yield Rejection(0, line_id, result, iso_reason or None, reason)
     except FileNotFoundError:
         return
     except OSError as error:
         raise ConfigError(f"the report {path} cannot be read: {error.strerror}; name another with --report") from error
-    # An empty file is accepted as a report, because a run may have been killed before it wrote the header.
-    if header and header.rstrip("\n") != ",".join(COLUMNS):
-        raise ConfigError(
-            f"{path} is not a report of rejected lines (its header is not {','.join(COLUMNS)}) and is left as it is: "
-            "move it to a fresh name, or name another with --report"
-        )
 
 
 def _cut_torn_line(path: Path) -> None:
