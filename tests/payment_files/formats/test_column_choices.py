@@ -76,6 +76,30 @@ def test_a_column_that_decides_which_money_moves_cannot_be_ignored(name):
         read(f"{','.join(fields)}\n{','.join(fields.values())}\n".encode(), layout=Layout(ignore=(name,)))
 
 
+@pytest.mark.parametrize("ignored", ["Note", "reference"])
+def test_a_misnamed_column_is_not_sent_by_somebody_who_meant_to_ignore_it(ignored):
+    with pytest.raises(ConfigError, match=f"--ignore {ignored} names no column, but 'Notes' is sent"):
+        read(b"payer,payee,amount,currency,Notes\nfirm,ann,1.00,EUR,lazy\n", layout=Layout(ignore=(ignored,)))
+
+
+@pytest.mark.parametrize(
+    ("heading", "ignored", "mapped"),
+    [
+        ("Name", "Notes 2", {}),
+        ("Amount", "Amount", {"amount": 3}),
+        ("Amount %", "Amount %", {}),
+        ("Notes:", "Notes:", {}),
+    ],
+    ids=["absent this month", "a second heading", "like the amount's", "like the reference's"],
+)
+def test_ignoring_a_column_that_is_not_read_changes_no_payment(heading, ignored, mapped):
+    data = f"payer,payee,Amount,currency,Notes,{heading}\nfirm,ann,1.00,EUR,Wage,x\n".encode()
+
+    (payment,) = events(read(data, layout=Layout(map=mapped, ignore=(ignored,))))
+
+    assert (payment.amount, payment.reference) == (100, "Wage")
+
+
 def test_a_key_or_an_empty_column_of_ids_may_be_ignored_since_neither_is_sent():
     data = b"Staff,payer,payee,amount,currency,Reference ID\n7,firm,ann,1.00,EUR,\n"
 
