@@ -68,20 +68,22 @@ class KeyList:
 
     async def _check_not_renumbered(self) -> None:
         """Raise ConfigError if a paid line has moved to an unpaid key, while its old key names another line."""
-        displaced, unpaid = set[tuple[object, ...]](), list[tuple[int, Transfer]]()
+        displaced, unpaid = dict[tuple[object, ...], int](), list[tuple[int, Transfer]]()
         async for line, row, paid in self._rows():
             if paid:
-                displaced |= _traits(paid) - _traits(row)
+                displaced |= dict.fromkeys(_traits(paid) - _traits(row), line)
             else:
                 unpaid.append((line, row))
         # A malformed line may name anybody.
-        skipped = {KeyedIds.hash_in(each.id) for batch in self._checked for each in batch.rejections if each.id}
-        displaced.update(*map(_traits, (await self._find_paid(skipped)).values()))
-        if lines := [line for line, row in unpaid if not displaced.isdisjoint(_traits(row))]:
+        skipped = {KeyedIds.hash_in(bad.id): bad.line for batch in self._checked for bad in batch.rejections if bad.id}
+        for key, paid in (await self._find_paid(skipped)).items():
+            displaced |= dict.fromkeys(_traits(paid), skipped[key])
+        if moves := [(line, displaced[trait]) for line, row in unpaid for trait in _traits(row) if trait in displaced]:
+            lines, others = (abridged(sorted(set(side))) for side in zip(*moves, strict=True))
             raise ConfigError(
-                f"{self._options.path}, line {abridged(lines)}: this was paid under a key that another line has now, "
-                "so the lines may have been renumbered. Nothing was sent. Give each earlier line its old key, and each "
-                "new line an unused one. A paid line must have the accounts and amount with which it was paid"
+                f"{self._options.path}, line {lines}: this was paid under a key that another payment has now (line "
+                f"{others}), so the lines may have been renumbered. Nothing was sent. Give each paid line the key, "
+                "accounts and amount with which it was paid, and each new line or difference an unused key"
             )
 
     @cached_property

@@ -133,7 +133,7 @@ def test_a_renumbered_list_is_refused(office, first, later):
     paid = list(office.node.created)
 
     assert pay(office, "later", numbered(*later), *LATER, "--retry-refused", "--skip-malformed") == 2
-    assert f"line {len(later) + 1}: this was paid under a key that another line has now" in office.said
+    assert f"line {len(later) + 1}: this was paid under a key that another payment has now" in office.said
     assert office.node.created == paid
 
 
@@ -145,6 +145,15 @@ def test_a_refused_line_that_two_files_give_different_keys_is_not_retried_from_b
     assert pay(office, "first", first, *LATER, "--retry-refused") == 0
     assert pay(office, "later", later, *LATER, "--retry-refused") == 2
     assert office.has("ann") == [5]
+
+
+def test_a_raised_line_beside_a_bonus_of_its_old_amount_is_named_so_that_the_advice_helps(office):
+    pay(office, "wages", numbered("firm,bob,2", "firm,ann,1"), *KEYED)
+
+    assert pay(office, "later", numbered("firm,bob,2", "firm,ann,9", "firm,ann,1"), *LATER) == 2
+    assert "line 4: this was paid under a key that another payment has now (line 3)" in office.said
+    assert pay(office, "later", numbered("firm,bob,2", "firm,ann,1", "firm,ann,1", "firm,ann,8"), *LATER) == 0
+    assert office.has("ann") == [10]
 
 
 def test_a_corrected_line_and_a_second_payment_to_somebody_else_are_no_renumbering(office):
