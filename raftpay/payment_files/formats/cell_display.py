@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from decimal import ROUND_HALF_UP, Context, Decimal
 from functools import cache
 from operator import eq, ge, gt, le, lt, ne
-from typing import Final, NamedTuple, Self
+from typing import Final, NamedTuple, NoReturn, Self
 
 from raftpay import money
 from raftpay.money import notation
@@ -83,7 +83,7 @@ class SheetDisplay:
     codes: defaultdict[int, dict[int, str]] = field(default_factory=lambda: defaultdict(dict))
     # The displayed text of each cell, by column and then row, for files that store it instead of a format.
     texts: defaultdict[int, dict[int, str]] = field(default_factory=lambda: defaultdict(dict))
-    # By row and then column, the cells whose value cannot be trusted, each with a reason such as STRUCK or ERROR.
+    # By row and then column, the cells whose value cannot be trusted, each with a reason such as STRUCK or MERGED.
     flaws: defaultdict[int, dict[int, str]] = field(default_factory=lambda: defaultdict(dict))
 
     def style(self, row: int, column: int, style: CellStyle | None) -> None:
@@ -227,6 +227,14 @@ def without_noise(digits: str, places: int) -> str:
     return f"{whole.scaleb(-places):f}" if is_noise and len(digits) < 28 else digits
 
 
+def refuse_error(name: str, error: str) -> NoReturn:
+    """Raise LineError for a cell such as #N/A. Releases up to 0.13.0 paid its line, and a repair may change the id."""
+    raise malformed(
+        f"{name.removeprefix(KEY)} {ERROR}, {error}: correct the formula behind it. But if this file was sent before, "
+        "look in the paying account's history first. If the line was paid with this error, remove it"
+    )
+
+
 def text_of(name: str, cell: str, *, is_amount: bool) -> str:
     """Return the text of a cell in the column `name`. Raises LineError if what the cell shows is misleading.
 
@@ -235,6 +243,8 @@ def text_of(name: str, cell: str, *, is_amount: bool) -> str:
     if not isinstance(cell, WorkbookCell):
         return cell
     is_text = name == "reference" or is_metadata_column(name)
+    if cell.flaw == ERROR:
+        refuse_error(name, cell)
     # A reference or metadata may be merged over several rows.
     if cell.flaw and not (is_text and cell.flaw == MERGED):
         raise malformed(
