@@ -81,6 +81,28 @@ def test_an_order_of_0_13_0_is_finished_and_no_other_export_pays_it_again(office
     assert office.pay(order("ann", "bob", message_id="M3", date="2026-01-06")) == 0
 
 
+@pytest.mark.parametrize(
+    "added",
+    [
+        [Payment("late", "poor", debtor="firm", date="2026-01-06")],
+        [Payment(f"new{number}", "poor", debtor="firm") for number in range(30)],
+    ],
+    ids=["with a later date", "below many new payments"],
+)
+def test_a_longer_export_of_an_order_of_0_13_0_is_refused(office, pay_then, added):
+    paid = [Payment(f"E{number}", "ann", "1.00", debtor="firm") for number in range(4)]
+    pay_then(V0_13, pain001(*paid).decode(), paid_count=4)
+
+    assert (office.pay(pain001(*added, *paid, message_id="M2").decode()), office.has("ann")) == (2, [4])
+
+
+def test_a_line_that_0_13_0_has_paid_under_an_error_is_not_simply_to_be_repaired(office, pay_then):
+    pay_then(V0_13, f"id,{HEADER}#N/A,{LINES[0]}p2,{LINES[1]}")
+
+    assert (office.pay(), office.has("ann")) == (2, [1])
+    assert "If the line was paid with this error, remove it" in office.said
+
+
 def test_0_13_0_pays_an_order_of_this_release_neither_again_nor_under_a_new_message_id(office, pay_then):
     assert office.pay(order("ann", "bob", "cho")) == 0
     office.node.created[:] = office.node.created[-3:]

@@ -23,7 +23,7 @@ from raftpay.payment_files.iso20022.xml_parser import MessageError
 from raftpay.payment_files.register import DAY_NS, moment, register_record
 from raftpay.payment_files.submitter import is_same_payment
 
-# A message's records have this metadata key if its payments are made with claims.
+# A message's records have this metadata key, with a hash of the claims, if its payments are made with claims.
 HAS_CLAIMS: Final = "has_claims"
 # The end of the id of a message's done record, and the metadata key under which that has the latest execution date.
 DONE: Final = ":done"
@@ -50,17 +50,17 @@ async def check_not_paid_without_claims(client: AsyncClient, message: IsoMessage
         return [payment_id.rpartition(":")[0] for payment_id in equal]
 
     matches = await asyncio.gather(*(find_messages(*sample) for sample in message.samples))
-    record_ids = sorted({record_id for ids in matches for record_id in ids})
-    if not record_ids:
+    candidates = [(record_id, day) for ids, (_, day) in zip(matches, message.samples, strict=True) for record_id in ids]
+    if not candidates:
         return
-    ids = [message.record_ids[0], *record_ids, *(record_id + DONE for record_id in record_ids)]
+    ids = [message.record_ids[0], *{record_id + suffix for record_id, _ in candidates for suffix in ("", DONE)}]
     records = dict(
         zip(ids, await client.lookup_transfers(ids, read="linearizable", deadline_s=deadline_s), strict=True)
     )
-    for record_id in record_ids:
+    for record_id, day in candidates:
         record, done = records[record_id], records[record_id + DONE]
-        # The date of an unfinished message is not recorded.
-        may_be_same_day = done is None or done.metadata.get(DAY, message.day) == message.day
+        # Only a finished message has a recorded date, which is the latest of its payments.
+        may_be_same_day = done is None or day <= done.metadata.get(DAY, day)
         if record and HAS_CLAIMS not in record.metadata and may_be_same_day and not records[message.record_ids[0]]:
             raise MessageError(
                 "DU01",

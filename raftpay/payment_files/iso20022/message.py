@@ -55,8 +55,8 @@ from raftpay.protocol import LedgerClock
 PAYMENTS_MAX: Final = 99_999_999
 # A pain.001's MsgId is recorded once for each debtor account, up to this many, so that the records fit in one request.
 DEBTORS_MAX: Final = 1000
-# This many payments of a pain.001 are searched for among those that were made without claims.
-_SAMPLES_MAX: Final = 10
+# The first payments of a pain.001 are searched for among those made without claims, and as many spread over the rest.
+_TOP_SAMPLES: Final = 10
 ID_PREFIX: Final = "iso:"
 TX_PREFIX: Final = "tx:"
 # A payment's date may lie at most this long before the message's creation time.
@@ -127,8 +127,11 @@ class IsoMessage:
         self.debtors: dict[str, None] = {}
         # The first DEBTORS_MAX payment returns of a pacs.004 message. They are kept to look up the accounts they debit.
         self.returns: list[Transfer] = []
-        # The first payments of a pain.001 that have an EndToEndId, each with its execution date.
+        # Some payments of a pain.001 that have an EndToEndId, each with its execution date.
         self.samples: list[tuple[Transfer, str]] = []
+        self._next_sample = 0
+        # The sum of the hashes of a pain.001's claims, which depends on every payment's date but not on their order.
+        self.claim_sum = 0
         # The ids under which the ledger records the message's MsgId.
         self.record_ids: list[str] = []
         # The latest execution date of a pain.001, like 2026-12-31, or "" for other messages.
@@ -163,6 +166,10 @@ class IsoMessage:
     @property
     def count(self) -> int:
         return self._message_tally.count
+
+    @property
+    def _stated_count(self) -> int:
+        return int(values.read_number(self.parser.header, "GrpHdr/NbOfTxs") or 0)
 
     @property
     def content(self) -> str:
@@ -280,9 +287,10 @@ class IsoMessage:
         transfer = _credit_transfer(identifiers, debtor, fields, amount, currency)
         if identifiers.end_to_end_id != values.NOT_PROVIDED:
             self._first_end_to_end_id = self._first_end_to_end_id or identifiers.end_to_end_id
-            if len(self.samples) < _SAMPLES_MAX:
+            if self.count >= self._next_sample and len(self.samples) < 2 * _TOP_SAMPLES:
                 self.samples.append((transfer, day))
-        elif values.read_number(self.parser.header, "GrpHdr/NbOfTxs") == 1:
+                self._next_sample = self._stated_count * (len(self.samples) - _TOP_SAMPLES) // _TOP_SAMPLES
+        elif self._stated_count == 1:
             # Nothing suggests that a lone payment without an EndToEndId is a copy of an equal one.
             return transfer, identifiers
         return replace(transfer, target_id=self._claim_id(transfer, identifiers.end_to_end_id, day)), identifiers
@@ -298,6 +306,7 @@ class IsoMessage:
             self._occurrences[prefix + key] += 1
             if (occurrence := self._occurrences[prefix + key]) > 1:
                 key = digest(f"{key} {occurrence}")
+        self.claim_sum += int(key, 16)
         # Nodes reserve ids of this form for the account's owner. The eight digits make a collision less likely.
         return f"{prefix}{key[:16]}:{int(key[16:], 16) % 10**8:08}"
 

@@ -61,7 +61,7 @@ _CLAIM_REASONS: Final = {
         "duplicate_payment",
         "DUPL",
         "Another message has paid the same accounts, EndToEndId, amount and date, and that payment stands. Only if "
-        "this is a further payment, send it with a new MsgId and a new EndToEndId",
+        "this is a further payment, or that one was returned, send it with a new MsgId and a new EndToEndId",
     ),
     CLAIM_REFUSED: RejectionReason(
         "not_recorded",

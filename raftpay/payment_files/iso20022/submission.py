@@ -9,7 +9,7 @@ DIGEST is a hash of the MsgId, and CONTENT a hash of the payments. The arrow poi
     iso:ACCOUNT:DIGEST        -> CONTENT KIND MSGID    written before the first payment; other content is refused (DU01)
     iso:ACCOUNT:DIGEST:done                            every payment's status is final; has the execution date
     iso:ACCOUNT:PAYMENTS      -> RECORD_ID MSGID       written with the first; PAYMENTS hashes a pain.001's payments and
-                                                       date. Unless it has claims, a second export is refused (DU01)
+                                                       date. A second export with other claims is refused (DU01)
     iso:ACCOUNT:HASH:DIGITS   -> PAYMENT_ID            the claim of one payment of a pain.001, see claims.py
 
 The status RJCT (rejected) tells the sender to pay in a new message, so a rejected payment must never succeed later.
@@ -89,7 +89,9 @@ async def _write_records(client: AsyncClient, message: IsoMessage, deadline_s: f
     # paying again.
     ids = message.record_ids
     reference = f"{message.content} {message.layout.kind} {message.id}"
-    metadata = {"message_id": message.id} | ({HAS_CLAIMS: "true"} if message.layout.kind == ORDER else {})
+    metadata = {"message_id": message.id} | (
+        {HAS_CLAIMS: f"{message.claim_sum:x}"} if message.layout.kind == ORDER else {}
+    )
     id_records = [register_record(record_id, reference, names=metadata) for record_id in ids]
     for attempt in itertools.count():
         order_id = message.order_record_id(attempt)
@@ -106,7 +108,8 @@ async def _write_records(client: AsyncClient, message: IsoMessage, deadline_s: f
         (earlier,) = await client.lookup_transfers([order_id], read="linearizable", deadline_s=deadline_s)
         if earlier is None:
             break
-        if HAS_CLAIMS not in earlier.metadata:
+        # Only equal claims stop a second export. They differ if a date has changed, as "at once" does overnight.
+        if earlier.metadata.get(HAS_CLAIMS) != metadata[HAS_CLAIMS]:
             await _check_all_rejected(client, earlier, message.count, deadline_s)
     # The record describes this very message, whether it was written just now or earlier.
     if records[0] is not None and records[0].reference == reference:

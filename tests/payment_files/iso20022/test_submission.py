@@ -167,6 +167,24 @@ def test_a_corrected_order_pays_only_what_is_new_and_each_order_keeps_its_answer
     assert office.received() == 1000 * (1 + answer.count("ACSC"))
 
 
+def test_an_order_whose_payments_and_latest_date_are_unchanged_is_not_paid_again_on_the_next_day(office):
+    order = pain001(office.payment("E1", date="1999-01-01"), office.payment("E2", date="2026-01-31"))
+    office.post(order)
+
+    (answer,) = office.post(order.replace(b"M1", b"M2").replace(b"2026-01-05T", b"2026-01-06T"))
+
+    assert (answer.reason, office.received()) == ("DU01", 2000)
+
+
+def test_a_returned_payment_is_paid_again_as_its_rejection_says(office):
+    office.post(pain001(office.payment("E1"), message_id="returned"))
+    assert office.post(pacs004(office.payment("E1"), original="returned"))[0].status == "ACSC"
+
+    assert office.pay(pain001(office.payment("E1"), message_id="M2")) == 1
+    assert "or that one was returned, send it with a new MsgId and a new EndToEndId" in office.said
+    assert (office.pay(pain001(office.payment("E1/2"), message_id="M3")), office.received()) == (0, 1000)
+
+
 def test_a_duplicate_is_called_so_although_its_debtor_has_no_money_left(office):
     office.create(Transfer(f"fund-{office.poor}", office.firm, office.poor, 1000))
     payment = office.payment("E1", debtor=office.poor)
