@@ -2,7 +2,6 @@
 
 import io
 from collections.abc import Iterable
-from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -23,11 +22,9 @@ _LINE_COLUMNS: Final = (
 # The columns of a report of totals, which has one row for each group of accounts and currency.
 SUMS: Final = ("balance", "debits_posted", "credits_posted", "debits_pending", "credits_pending")
 GROUP_COLUMNS: Final = ("group", "currency", "accounts", *SUMS)
-_sums_of: Final = attrgetter(*SUMS)
 # The columns of a report of totals for a period.
 PERIOD_SUMS: Final = ("opening", "debits", "credits", "closing")
 PERIOD_COLUMNS: Final = ("group", "currency", "accounts", *PERIOD_SUMS)
-_period_sums_of: Final = attrgetter(*PERIOD_SUMS)
 
 
 def line_columns(period: Period) -> tuple[str, ...]:
@@ -56,7 +53,7 @@ def line_cells(line: StatementLine, period: Period, decimals: int) -> tuple[obje
 
 def group_cells(line: GroupTotals, decimals: int) -> tuple[str, ...]:
     """Return the totals of one group of accounts as cells, in the order of GROUP_COLUMNS or PERIOD_COLUMNS."""
-    sums = _period_sums_of(line) if isinstance(line, PeriodTotals) else _sums_of(line)
+    sums = [getattr(line, name) for name in (PERIOD_SUMS if isinstance(line, PeriodTotals) else SUMS)]
     figures = [money.format(figure, line.currency, exponent=decimals) for figure in sums]
     return line.group, line.currency, str(line.accounts), *figures
 

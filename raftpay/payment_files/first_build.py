@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from hashlib import blake2b
-from itertools import islice
+from itertools import batched
 from operator import attrgetter
 from typing import Final
 
@@ -52,10 +52,9 @@ def id_of(name: str, content: bytes, repetition: int = 0) -> str:
 
 async def find_payment(source: LineSource, line_count: int, register: FileRegister) -> TransferRecord | None:
     """Return a payment that the first build made for a line of the file, under an id that the line lacks today."""
-    remaining = _former_ids(source, line_count)
-    while ids := list(islice(remaining, ITEMS_PER_REQUEST)):
+    for ids in batched(_former_ids(source, line_count), ITEMS_PER_REQUEST, strict=False):
         with before_payments():
-            records = await register.client.lookup_transfers(ids)
+            records = await register.client.lookup_transfers(list(ids))
         if paid := next(filter(is_payment, records), None):
             return paid
     return None

@@ -46,11 +46,6 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         given = (self.key,) if isinstance(self.key, str | int) else self.key
         return tuple(str(column) for column in given)
 
-    @property
-    def changes_payments(self) -> bool:
-        """Whether an option is set that changes which payments are read from a table."""
-        return any((self.map, self.set, self.decimal, self.encoding, self.sheet, self.hidden == "skip"))
-
     def check(self) -> None:
         """Raise ConfigError if the encoding is unknown, or if an option contains bytes that are not valid text."""
         try:

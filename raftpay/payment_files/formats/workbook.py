@@ -36,15 +36,11 @@ _OLE: Final = b"\xd0\xcf\x11\xe0"
 # Decodes a row of workbook_process.py: [line number, is hidden, cells]. A cell is its text, or [is a number, stored
 # value, shown text, problem].
 _ROW: Final = msgspec.json.Decoder(tuple[int, bool, list[str | tuple[bool, str, str, str]]])
+_CELL_TYPES: Final = {True: NumberCell, False: WorkbookCell}
 
 
 def is_workbook(head: bytes) -> bool:
     return head.startswith((_ZIP, _OLE))
-
-
-def _decode_cell(stored: tuple[bool, str, str, str]) -> WorkbookCell:
-    is_number, *texts = stored
-    return NumberCell(*texts) if is_number else WorkbookCell(*texts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,10 +55,6 @@ class _Sheet:
     # With --hidden skip, the header's line number: hidden rows below it are left out. With None, all rows are read.
     skips_after: int | None = None
 
-    @property
-    def label(self) -> str:
-        return f"{self.name!r} (hidden)" if self.is_hidden else repr(self.name)
-
     def __iter__(self) -> Iterator[TableRow]:
         for record, is_hidden in self.rows():
             if not is_hidden or self.skips_after is None or record.line <= self.skips_after:
@@ -76,7 +68,7 @@ class _Sheet:
         while self.file.seek(position) and (data := self.file.readline()).startswith(b"["):
             position += len(data)
             line, is_hidden, row = _ROW.decode(data)
-            fields = [cell if isinstance(cell, str) else _decode_cell(cell) for cell in row]
+            fields = [cell if isinstance(cell, str) else _CELL_TYPES[cell[0]](*cell[1:]) for cell in row]
             if any(cell.strip() or isinstance(cell, WorkbookCell) for cell in fields):
                 yield TableRow(line, fields), is_hidden
 
@@ -95,7 +87,9 @@ def open_workbook(copy: FileCopy, options: PayOptions) -> TableSource:
     among = f" of {len(visible)}" if len(visible) > 1 else ""
     table.understood.insert(0, f"workbook, sheet {sheet.name!r}{among}")
     table.understood += hidden_notes
-    if others := [other.label for other in sheets if other is not sheet]:
+    if others := [
+        repr(other.name) + (" (hidden)" if other.is_hidden else "") for other in sheets if other is not sheet
+    ]:
         table.understood.append(f"sheets not read: {abridged(others)}")
     return table
 

@@ -142,8 +142,9 @@ class IsoMessage:
         # It differs from `_zone` only if the ledger has no time zone set. It is then UTC or this machine's, whichever
         # reaches a new day first.
         self._due_zone = due_clock(clock).zone
-        # The message's creation time and the hash of its MsgId. `_read_header` sets both.
+        # The message's creation time, its NbOfTxs and the hash of its MsgId. `_read_header` sets them.
         self._created = self._now
+        self._stated_count = 0
         self._digest = ""
         # A running hash of the payments, to recognise a resent message. Dates and a pain.001's UETRs are left out.
         self._content = blake2b(digest_size=16)
@@ -166,10 +167,6 @@ class IsoMessage:
     @property
     def count(self) -> int:
         return self._message_tally.count
-
-    @property
-    def _stated_count(self) -> int:
-        return int(values.read_number(self.parser.header, "GrpHdr/NbOfTxs") or 0)
 
     @property
     def content(self) -> str:
@@ -221,6 +218,7 @@ class IsoMessage:
         self._created = values.read_time(header, "GrpHdr/CreDtTm", self._zone)
         if "GrpHdr/NbOfTxs" not in header:
             refuse("AM18", header, "GrpHdr/NbOfTxs", "the number of payments")
+        self._stated_count = int(values.read_number(header, "GrpHdr/NbOfTxs") or 0)
 
     def _check_totals(self) -> None:
         """Raise MessageError if there is no payment, or if the header's count or sums differ from the payments."""
@@ -500,7 +498,7 @@ class _Repeats:
             return
         if self._shared_identity is None or self._shared_identity == identity:
             self._shared_identity = identity
-            self._shared_count = self._shared_count + 1
+            self._shared_count += 1
             self._seen.add((content,))
             return
         # This is the first identifier that differs, so compare identifiers from now on. If several payments shared the

@@ -140,11 +140,10 @@ async def _check_all_rejected(
     record_id, _, message_id = order.reference.partition(" ")
     (done,) = await client.lookup_transfers([record_id + DONE], read="linearizable", deadline_s=deadline_s)
     may_have_paid = done is None
-    numbers = iter(range(1, payment_count + 1))
-    while not may_have_paid and (
-        ids := [f"{record_id}:{number}" for number in itertools.islice(numbers, BATCH_EVENTS_MAX)]
-    ):
-        may_have_paid = any(await client.lookup_transfers(ids, read="linearizable", deadline_s=deadline_s))
+    for numbers in itertools.batched(range(1, payment_count + 1), BATCH_EVENTS_MAX, strict=False):
+        if not may_have_paid:
+            ids = [f"{record_id}:{number}" for number in numbers]
+            may_have_paid = any(await client.lookup_transfers(ids, read="linearizable", deadline_s=deadline_s))
     if may_have_paid:
         raise MessageError(
             "DU01",

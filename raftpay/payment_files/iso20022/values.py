@@ -54,13 +54,8 @@ _ESCAPED: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;"} | {
 
 def refuse(code: str, fields: Fields, path: str, expected: str) -> NoReturn:
     """Raise MessageError with the reason `code`, and say what the message has at `path` and what was expected."""
-    value = fields.get(path)
-    if value is None:
-        shown = "missing"
-    elif value:
-        shown = repr(value[:50])
-    else:
-        shown = "empty"
+    absence = "empty" if path in fields else "missing"
+    shown = repr(fields[path][:50]) if fields.get(path) else absence
     raise MessageError(code, f"{path} is {shown}: expected {expected}")
 
 
@@ -149,11 +144,7 @@ def read_time(fields: Fields, path: str, zone: datetime.tzinfo) -> datetime.date
 
 def text(value: str, length_max: int = ID_LENGTH_MAX) -> str:
     """Truncate and escape a string for use in an XML element. Characters that XML cannot carry become U+FFFD."""
-    return _SPECIAL.sub(_escape, value[:length_max])
-
-
-def _escape(match: re.Match[str]) -> str:
-    return _ESCAPED.get(match[0], "\ufffd")
+    return _SPECIAL.sub(lambda match: _ESCAPED.get(match[0], "\ufffd"), value[:length_max])
 
 
 def optional(element: str, value: str, length_max: int = ID_LENGTH_MAX) -> str:
