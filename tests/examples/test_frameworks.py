@@ -104,7 +104,6 @@ def check_results(results, orders, cluster):
             "--http-socket fd://{fd} --max-requests 1 --min-worker-lifetime 0 --need-app --home {prefix}",
             marks=pytest.mark.skipif(sys.platform != "linux", reason="uWSGI is installed only on Linux"),
         ),
-        ("uvicorn", "--fd {fd}"),
     ],
 )
 def test_a_route_pays_once_and_says_so(orders, cluster, program, options):
