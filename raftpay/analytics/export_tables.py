@@ -84,7 +84,7 @@ class ExportLayout:
     """The format options that all files of one export share."""
 
     # The format version. Version 1 lacks `is_internal` and all later columns, and has wrong times for audit events.
-    # Version 2 lacks the direction and the reason of a freeze.
+    # Version 2 lacks the direction and the reason of a freeze. Both give an account without a limit the limit 0.
     version: int
     # Whether the export includes raftpay's own bookkeeping rows.
     internal: bool
@@ -192,6 +192,9 @@ def _select(connection: DuckDBPyConnection, table: str, layout: ExportLayout, *,
     if layout.version < 3 and table == "account_changes":
         later_columns += FREEZE_COLUMNS
     columns = f"* EXCLUDE ({', '.join(later_columns)})" if later_columns else "*"
+    if layout.version < 3 and table == "accounts":
+        # With both 0 and NULL for "no limit" in one table, a query for either would find only some of those accounts.
+        columns += " REPLACE (coalesce(overdraft_limit, 0) AS overdraft_limit)"
     query = _QUERIES[table].format(rows=rows, accounts=accounts)
     condition = "true" if layout.internal else "NOT is_internal"
     connection.execute(f"CREATE OR REPLACE TABLE exported AS SELECT {columns} FROM ({query}) WHERE {condition}")

@@ -329,6 +329,7 @@ def test_each_table_exists_while_empty_and_keeps_one_schema(path, out, monkeypat
         (schema,) = {str(read_schema(file)) for file in out.glob(f"{name}/*/*")}
         assert ("is_internal" in schema) == (version >= 2)
         assert ("freeze_only" in schema) == (version >= 3 and name == "account_changes")
+    assert (None in table(out, "accounts")["overdraft_limit"].to_pylist()) == (version >= 3)
 
 
 @pytest.mark.parametrize("name", EXPORTED_TABLES)
