@@ -41,7 +41,6 @@ def transfers(p: str) -> list[tuple[Transfer, str]]:
         Transfer.capture(f"{p}tipped", f"{p}hold", 130, forced=True),
         Transfer(f"{p}own", wallet, "shop", 5, flags=F.PENDING | F.MAKER_ONLY),
         Transfer.void(f"{p}void", f"{p}own"),
-        Transfer.hold(f"{p}brief", "bank", "shop", 5, timeout_s=1),
         Transfer.refund(f"{p}refund", f"{p}paid", 60),
         Transfer.refund(f"{p}undone", f"{p}refund"),
         Transfer(f"{p}rest", "", "", None, flags=F.REVERSAL | F.TAKE_REST, target_id=f"{p}tipped"),
@@ -84,6 +83,8 @@ def send_every_kind(client: Client, p: str) -> int:
         assert [outcome.result.wire_name for outcome in create(events)] == results
         repeated = [outcome.result.wire_name for outcome in create(events)]
         assert [result == "exists" for result in repeated] == [result == "created" for result in results]
+    # This one is not retried, because it may have expired by then.
+    assert client.hold(f"{p}brief", "bank", "shop", 5, timeout_s=1)
     end_s = time.monotonic() + DEADLINE_S
     while (hold := client.lookup_transfers([f"{p}brief"])[0]) and hold.pending_status == "pending":
         assert time.monotonic() < end_s, "the hold does not expire"
