@@ -9,7 +9,7 @@ from datetime import date, datetime, timedelta
 from typing import Final
 
 from msgspec import Struct
-from msgspec.structs import astuple, replace
+from msgspec.structs import asdict, replace
 
 from raftpay.client.arguments import invalid
 from raftpay.client.datetimes import in_nanoseconds, time_bound
@@ -85,8 +85,14 @@ def period_totals(opening: Iterable[GroupTotals], closing: Iterable[GroupTotals]
     for line in closing:
         before = by_key.get(key_of(line))
         debits, credits_ = (before.debits_posted, before.credits_posted) if before else (0, 0)
-        sums = credits_ - debits, line.debits_posted - debits, line.credits_posted - credits_
-        totals.append(PeriodTotals(*astuple(line), *sums))
+        totals.append(
+            PeriodTotals(
+                **asdict(line),
+                opening=credits_ - debits,
+                debits=line.debits_posted - debits,
+                credits=line.credits_posted - credits_,
+            )
+        )
     return totals
 
 

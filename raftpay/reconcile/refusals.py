@@ -45,7 +45,7 @@ def _unused_among(ids: list[str], new: LiveLedger | Ledger) -> Iterator[str]:
         # None stands for no particular caller, so the refusals of all callers are found.
         results = run_slices(new.queries.lookup_refusals(ids, None))
     else:
-        results = new.lookup_refusals(ids)
+        results = list(new.lookup_refusals(ids))
     unspent = [id_ for id_, result in zip(ids, results, strict=True) if not result]
     transfers = new.lookup_transfers(unspent)
     transactions = new.lookup_transactions(unspent)
