@@ -48,6 +48,9 @@ class LedgerBinding[Tx]:
             if not isinstance(given, self._kind | None):
                 raise OutboxError(f"found a {type(given).__name__}, expected a raftpay.{self._kind.__name__}")
         self._client, self.controller = client, controller
+        # A blocking client has a thread, which ends once it is dropped. An async one is kept until `close` awaits it.
+        if self._kind is Client:
+            self._writers = {}
 
     def require_controller(self) -> AnyClient:
         if self.controller is None:
@@ -88,11 +91,11 @@ class LedgerBinding[Tx]:
     ) -> AnyClient:
         """Return a client like this one, from which only that ledger takes writes, and only in that lineage."""
         key = client, ledger_id, lineage, repeats
-        if key not in self._writers:
+        if (writer := self._writers.get(key)) is None:
             await self.describe(ledger_id, client, deadline_s)
             # A client connects only when it is first used, so one that loses a race with another thread needs no close.
-            self._writers.setdefault(key, client.for_lineage(int(lineage, 16), repeats=repeats))
-        return self._writers[key]
+            writer = self._writers.setdefault(key, client.for_lineage(int(lineage, 16), repeats=repeats))
+        return writer
 
     async def close(self) -> None:
         """Close the clients that the outbox has made. It makes new ones if it is used again."""

@@ -5,7 +5,20 @@ from contextlib import asynccontextmanager
 from functools import cache
 from typing import Any, Final, Unpack
 
-from sqlalchemy import BigInteger, Boolean, Column, Index, Integer, MetaData, Table, Text, text
+from sqlalchemy import (
+    BigInteger,
+    Boolean,
+    Column,
+    Connection,
+    Engine,
+    Index,
+    Integer,
+    MetaData,
+    Table,
+    Text,
+    event,
+    text,
+)
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
@@ -54,12 +67,46 @@ def add_tables(metadata: MetaData) -> None:
 
 def _execute(session: Session, statement: str, values: Mapping[str, object]) -> Rows:
     connection = session.connection()
-    driver_connection = connection.connection.dbapi_connection
-    assert driver_connection is not None
-    if connection.dialect.detect_autocommit_setting(driver_connection):
+    _guard_savepoints(connection.engine)
+    if _is_autocommitting(connection):
         raise OutboxError("found a connection in AUTOCOMMIT mode, expected one with transactions, as by default")
     result = connection.execute(_compiled(in_dialect(statement, connection.dialect.name)), values)
     return result.all() if result.returns_rows else []
+
+
+def _sqlite_of(connection: Connection) -> Any:
+    """Return the sqlite3.Connection, which aiosqlite wraps."""
+    driver_connection = connection.connection.driver_connection
+    return getattr(driver_connection, "_conn", driver_connection)
+
+
+def _is_autocommitting(connection: Connection) -> bool:
+    driver_connection = connection.connection.dbapi_connection
+    assert driver_connection is not None
+    is_set = connection.dialect.detect_autocommit_setting(driver_connection)
+    if connection.dialect.name != "sqlite":
+        return is_set
+    # Many applications turn off the driver's transactions, and send BEGIN themselves.
+    sqlite = _sqlite_of(connection)
+    return (is_set or sqlite.autocommit is True) and not sqlite.in_transaction
+
+
+def _guard_savepoints(bind: object) -> None:
+    """Make the savepoints of an SQLite engine part of a transaction.
+
+    By default the driver begins one only before a write. The release of an earlier savepoint would commit its entry,
+    which would then be paid although the application rolls back.
+    """
+    engine = getattr(bind, "sync_engine", bind)
+    is_sqlite = isinstance(engine, Engine) and engine.dialect.name == "sqlite"
+    if is_sqlite and not event.contains(engine, "savepoint", _begin_before_savepoint):
+        event.listen(engine, "savepoint", _begin_before_savepoint)
+
+
+def _begin_before_savepoint(connection: Connection, _name: str | None) -> None:
+    sqlite = _sqlite_of(connection)
+    if not (sqlite.in_transaction or _is_autocommitting(connection)):
+        connection.exec_driver_sql(f"BEGIN {sqlite.isolation_level}")
 
 
 def _keep_open(session: Session) -> None:
@@ -128,6 +175,7 @@ class Outbox(OutboxBase[Session]):
     ) -> None:
         if not isinstance(sessions, sessionmaker):
             raise OutboxError(f"found a {type(sessions).__name__}, expected a sessionmaker. Async needs AsyncOutbox")
+        _guard_savepoints(sessions.kw.get("bind"))
         super().__init__(_Adapter(sessions), client, controller, options)
 
 
@@ -148,4 +196,5 @@ class AsyncOutbox(AsyncOutboxBase[AsyncSession]):
     ) -> None:
         if not isinstance(sessions, async_sessionmaker):
             raise OutboxError(f"found a {type(sessions).__name__}, expected an async_sessionmaker")
+        _guard_savepoints(sessions.kw.get("bind"))
         super().__init__(_AsyncAdapter(sessions), client, controller, options)

@@ -2,6 +2,7 @@
 
 import asyncio
 import io
+import threading
 
 import pytest
 import sqlalchemy as sa
@@ -172,3 +173,49 @@ def test_the_management_command_shows_and_sets_aside_a_failing_entry(app, monkey
         assert manage("health") == (0, "Waiting entries: 0.\n")
         assert manage("missing") == (0, "")
         assert manage("resolve-loss", "--no-mistake")[0] == 0
+
+
+@only("blocking", "async")
+@pytest.mark.parametrize("commits", [False, True], ids=["rolled back", "committed"])
+def test_a_savepoint_that_begins_a_transaction_does_not_commit_its_entry(app, commits):
+    """By default, Python's driver for SQLite begins no transaction before a savepoint, whose release then commits."""
+    with app.transaction() as session:
+        savepoint = app(session.begin_nested())
+        app(app.outbox.add(session, gift("a"), then=app.handler))
+        app(savepoint.commit())
+        if not commits:
+            app(session.rollback())
+
+    assert app.work() == (["a done"] if commits else [])
+
+
+@pytest.mark.parametrize("setup", [("blocking", "sqlite")])
+@pytest.mark.parametrize("setting", [("isolation_level", None), ("autocommit", True)], ids=lambda setting: setting[0])
+def test_sqlite_without_implicit_transactions_is_accepted_only_if_the_application_begins_them(app, setting):
+    engine = sa.create_engine(app.engine.url, poolclass=sa.NullPool, connect_args=dict([setting]))
+    sessions = sessionmaker(engine)
+    other = Outbox(sessions, app.client)
+    with sessions() as session, pytest.raises(OutboxError, match="AUTOCOMMIT"):
+        other.add(session, gift("a"))
+
+    sa.event.listen(engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN IMMEDIATE"))
+    sa.event.listen(engine, "commit", lambda connection: connection.exec_driver_sql("COMMIT"))
+    with sessions.begin() as session:
+        entry = other.add(session, gift("a"))
+
+    assert app.wait(entry).state == "done"
+
+
+@only("blocking")
+def test_a_new_ledger_for_each_test_leaves_no_thread_behind(app):
+    def pay_in_a_new_ledger():
+        with InMemoryClient() as client:
+            app.outbox.use(client)
+            assert app.wait(app.add(gift("a"))).state == "declined"
+
+    pay_in_a_new_ledger()
+    count = threading.active_count()
+    for _ in range(3):
+        pay_in_a_new_ledger()
+
+    assert threading.active_count() <= count
