@@ -128,7 +128,13 @@ class MissingEntries[Tx]:
         waiting, done = await self._choose(names, loss_ids)
         # The waiting ones go first, because a worker ends the pause as soon as nothing is missing.
         for part in batched(waiting, _PAGE, strict=False):
-            await self._store.run(statements.GIVE_UP_WAITING, rows=[[entry.number] for entry in part])
+            async with self._store.transaction() as tx:
+                if not await self._store.execute(tx, statements.HOLD_PAUSE, lineage=self._lineage):
+                    raise NotCommitted(
+                        "the pause has ended or changed meanwhile, so waiting entries may have been sent. Check the "
+                        "outbox's health, and look in the ledger for those that should stay out"
+                    )
+                await self._store.execute(tx, statements.GIVE_UP_WAITING, rows=[[entry.number] for entry in part])
         for entry in done:
             async with self._store.transaction() as tx:
                 if await self._store.execute(tx, statements.GIVE_UP_DONE, number=entry.number) and on_lost:
@@ -154,7 +160,9 @@ class MissingEntries[Tx]:
             patterns = {*names, *await self._recorded_names(loss_ids, asked)}
             for entry, needs, is_missing in page:
                 subject = subjects[entry.number]
-                matched = patterns.intersection(_names_for(subject.nameable_ids))
+                # An account that `reconcile` was given as a mistake is the very one that somebody may now freeze.
+                is_new_freeze = subject.is_freeze and entry.state == "waiting" and not is_missing
+                matched = ({*names} if is_new_freeze else patterns).intersection(_names_for(subject.nameable_ids))
                 unused -= matched
                 if entry.state != "lost" and entry.result != "given_up":
                     is_chosen = matched or needs in gone or not gone_ids.isdisjoint(subject.targets)
@@ -195,6 +203,7 @@ class _Subjects(Struct):
     own_ids: set[str] = set()
     accounts: set[str] = set()
     targets: set[str] = set()
+    is_freeze: bool = False
 
     @classmethod
     def of(cls, entry: OutboxEntry) -> _Subjects:
@@ -203,7 +212,7 @@ class _Subjects(Struct):
         except RaftpayError:
             return cls()  # A row that cannot be read cannot be sent either.
         if isinstance(request, Account | Freeze):
-            return cls(accounts={request.id})
+            return cls(accounts={request.id}, is_freeze=isinstance(request, Freeze) and request.frozen)
         subjects = cls({request.id}, targets={request.reverses} if isinstance(request, Transaction) else set())
         for place, transfer in enumerate(transfers_in(request)):
             subjects.own_ids.add(transfer.id or f"{request.id}/{place}")

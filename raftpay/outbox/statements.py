@@ -82,9 +82,10 @@ READ: Final = f"""SELECT {ENTRY}, traceparent,
 # After a restore of the database, another row can have the number of one that is being sent. `added_at` tells.
 _IS_SAME_ROW: Final = f"{_IS_LISTED} AND number = {_NUMBER} AND added_at = CAST(v.value ->> 1 AS BIGINT)"
 _AS_PAID: Final = "as_paid = COALESCE(v.value ->> 3, as_paid)"
+# A missing row can be answered only by setting it aside, and must then not be repeated.
 ANSWER: Final = f"""UPDATE raftpay_outbox
     SET ledger_time = CAST(v.value ->> 2 AS BIGINT), {_AS_PAID}, state = v.value ->> 4, result = v.value ->> 5,
-        error = '', answered_at = :now, due_at = NULL
+        error = '', answered_at = :now, due_at = NULL, is_missing = FALSE
     FROM (SELECT value FROM {_ROWS}) v WHERE {_IS_SAME_ROW} AND {_MAY_ANSWER} RETURNING number, is_blocking"""
 # A request whose handler has failed is paid all the same, so its time is stored for the comparison after a loss.
 FAIL: Final = f"""UPDATE raftpay_outbox
@@ -161,6 +162,9 @@ FOUND: Final = f"""UPDATE raftpay_outbox SET is_missing = FALSE, ledger_time = C
 AT_RISK: Final = f"""SELECT {ENTRY}, needs, is_missing FROM raftpay_outbox
     WHERE number > :number AND kind IN ('request', 'freeze') AND (state = 'waiting' OR lineage = :lineage)
     ORDER BY number LIMIT :limit"""
+# Another process may have ended the pause, and paid a row since it was looked up. The lock keeps the pause as it is.
+HOLD_PAUSE: Final = """UPDATE raftpay_state SET pause = pause
+    WHERE pause <> '' AND compared_lineage = :lineage RETURNING id"""
 # A sender later answers the row as cancelled, and runs its handler.
 GIVE_UP_WAITING: Final = f"""UPDATE raftpay_outbox SET result = 'given_up', is_missing = FALSE, ledger_time = 0
     WHERE {_IS_LISTED} AND state = 'waiting'"""
