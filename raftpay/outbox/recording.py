@@ -21,6 +21,9 @@ from raftpay.outbox.store import OutboxStore, log, result_of
 _PAUSE_S_FIRST: Final = 1.0
 _PAUSE_S_MAX: Final = 60.0
 _ERROR_LENGTH_MAX: Final = 1000
+# PostgreSQL's codes for a serialization failure and a deadlock.
+_CONFLICTS: Final = ("40001", "40P01")
+_CONFLICT_RETRIES: Final = 3
 
 
 class EntryAnswer(Struct, frozen=True):
@@ -45,6 +48,11 @@ def is_outage(error: Exception) -> bool:
     return isinstance(error, ClientError) and not isinstance(error, Rejected)
 
 
+def _is_conflict(error: Exception) -> bool:
+    """Return whether the database has rolled a transaction back only because of a concurrent one."""
+    return any(getattr(error.__cause__, name, None) in _CONFLICTS for name in ("sqlstate", "pgcode"))
+
+
 class Recorder[Tx]:
     def __init__(self, store: OutboxStore[Tx]) -> None:
         self._store = store
@@ -61,7 +69,9 @@ class Recorder[Tx]:
         if entry.handler and (entry.handler, entry.kind == "undo") not in self._handlers:
             raise OutboxError(f"this process has no handler named {entry.handler}. Import the module that defines it")
 
-    async def record(self, answers: Sequence[EntryAnswer], lineage: str, report: BatchReport) -> None:
+    async def record(
+        self, answers: Sequence[EntryAnswer], lineage: str, report: BatchReport, retries: int = _CONFLICT_RETRIES
+    ) -> None:
         """Record the answers in one transaction. If that fails, halve it until only the bad entries are left."""
         if not answers:
             return
@@ -70,7 +80,10 @@ class Recorder[Tx]:
                 answered = await self.answer(tx, answers, lineage, report)
         except Exception as error:  # noqa: BLE001 - a handler may raise anything
             if len(answers) == 1:
-                await self.fail(answers, error, lineage, report)
+                if retries and _is_conflict(error):
+                    await self.record(answers, lineage, report, retries - 1)
+                else:
+                    await self.fail(answers, error, lineage, report)
                 return
         else:
             report.answered += answered

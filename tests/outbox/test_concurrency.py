@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from raftpay import Transfer
+from tests.outbox.setups import SETUPS
 from tests.waiting import wait_until
 
 
@@ -147,3 +148,19 @@ def test_callers_and_workers_of_several_processes_keep_the_order_of_each_key(sta
     assert sorted(apps[0].handled(), key=lambda what: what[:2]) == [f"{id_} done" for id_ in ids]
     records = sorted(ledger.lookup_transfers(ids), key=lambda record: (record.id[:2], record.timestamp))
     assert [record.id for record in records] == ids
+
+
+@pytest.mark.parametrize("setup", [setup for setup in SETUPS if setup.values[0][1] != "sqlite"])
+@pytest.mark.parametrize(("conflicts", "state"), [(2, "done"), (100, "waiting")])
+def test_a_transaction_that_loses_a_conflict_is_retried_a_few_times_at_once(app, conflicts, state):
+    """Above READ COMMITTED, that happens whenever a worker claims an entry that its caller is answering."""
+    codes = ["serialization_failure", "deadlock_detected"] * (conflicts // 2)
+
+    def contended(tx, entry):
+        app.note(tx, "handled")
+        if codes:
+            app.execute(tx, f"DO $$ BEGIN RAISE {codes.pop()}; END $$")
+
+    entry = app.wait(app.add(gift("a"), then=app.outbox.handler(app.native(contended))))
+
+    assert (entry.state, app.handled()) == (state, ["handled"] if state == "done" else [])
