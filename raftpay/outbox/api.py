@@ -138,7 +138,8 @@ class AsyncOutboxBase[Tx](_Base[Tx, Awaitable[None], AsyncClient]):
 
         then: the handler for its outcome, which finds any JSON value that you give as `data` in `entry.data`.
         key: entries with one key are sent and handled one after another. The default is the request's id.
-        needs: an earlier entry, whose key this one gets. Unless that is done, this one is cancelled and never sent.
+        needs: an earlier entry, whose key this one gets. Unless that is done, this one is not sent. It is then
+            cancelled, or needs a review if the earlier one does or is lost.
         """
         if then is not None and not self._recorder.is_registered(then):
             raise OutboxError(f"then: {then!r} is no handler of this outbox. Decorate it with @outbox.handler")

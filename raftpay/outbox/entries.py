@@ -43,8 +43,9 @@ class OutboxEntry(Struct, frozen=True):
     state: "waiting" until the outcome is committed together with the handler's work, and then one of these.
         "done": the request is in effect.
         "declined": the ledger has refused it for good, so it is safe to pay in another way.
-        "cancelled": it was never carried out, because the entry that it needs is not done, or it was given up.
-        "review": a person must look at it, because the request is wrong or its id belongs to another payment.
+        "cancelled": it was never carried out, because the entry that it needs was not, or it was given up.
+        "review": a person must look at it, because the request is wrong, its id belongs to another payment, or the
+            entry that it needs is in doubt.
         "lost": it was done, but a recovery of the ledger has lost it, and a person has given it up.
     result: the name of the ledger's result, such as "exceeds_credits".
     error, attempts: why a waiting entry has failed last, and how often it has failed.

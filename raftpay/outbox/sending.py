@@ -192,8 +192,9 @@ def _try_answer_unsent(entry: OutboxEntry, needed: State | None) -> OutboxEntry 
         return replace(entry, state="cancelled")
     if needed == "done":
         return None
-    # If the needed entry may once have been done, this one may have been sent already.
-    state: State = "review" if needed in ("lost", None) else "cancelled"
+    # If the needed entry may once have been done, this one may have been sent already. For example, after a restore
+    # of the database, a hold that has ended since is answered with "review".
+    state: State = "review" if needed in ("lost", "review", None) else "cancelled"
     return replace(entry, state=state, result=f"needs_{needed or 'unknown'}")
 
 

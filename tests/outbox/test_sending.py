@@ -260,6 +260,18 @@ def test_a_restore_of_the_database_pays_nothing_twice(app, ledger):
     assert (app.work(), paid(ledger)) == (["order-1 done", "order-2 done", "order-3 declined"], 20)
 
 
+def test_a_restore_of_the_database_does_not_cancel_what_was_paid_after_a_hold_that_has_ended(app, ledger):
+    hold = app.add(Transfer.hold("room", "ann", "shop", 50, timeout_s=60))
+    app.add(pay("tip"), needs=app.add(pay("fee"), needs=hold))
+    app.work()
+    ledger.advance(61)
+
+    app.sql("DELETE FROM handled")
+    app.sql("UPDATE raftpay_outbox SET state = 'waiting', result = '', answered_at = NULL, due_at = added_at")
+
+    assert (app.work(), paid(ledger)) == (["room review", "fee review", "tip review"], 20)
+
+
 def test_tables_of_a_later_release_are_left_alone(app, ledger):
     app.work()
     entry = app.add(pay("a"))
