@@ -6,7 +6,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 from opentelemetry import trace
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
-from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
@@ -17,6 +17,17 @@ def exporting(monkeypatch):
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr(trace, "_TRACER_PROVIDER", provider)
     return lambda name=None: [span for span in exporter.get_finished_spans() if name in (None, span.name)]
+
+
+def break_tracing(monkeypatch, hook):
+    """Set a provider whose spans raise in `on_start` or `on_end`. `add_span_processor` would catch the error."""
+
+    def fail(*_, **__):
+        raise RuntimeError("the application's tracing is broken")
+
+    processor = type("Broken", (SpanProcessor,), {hook: fail})()
+    provider = TracerProvider(active_span_processor=processor, shutdown_on_exit=False)
+    monkeypatch.setattr(trace, "_TRACER_PROVIDER", provider)
 
 
 def span_of_application(name):

@@ -8,8 +8,8 @@ A span has no ids, amounts or other arguments. So it has no message of an error 
 
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from types import SimpleNamespace
@@ -23,7 +23,7 @@ from raftpay.errors import Rejected
 from raftpay.protocol import OPERATIONS, WriteReply
 
 if TYPE_CHECKING:
-    from opentelemetry.trace import Tracer
+    from opentelemetry.trace import Span, Tracer
 
 # A span has at most this many events for retries. The SDK keeps only the last 128 events, but the first say the most.
 RETRY_EVENTS_MAX: Final = 64
@@ -44,10 +44,29 @@ def provider() -> Any:
         return None
 
 
-def tracer() -> Tracer:
+def _tracer() -> Tracer:
     """Return raftpay's tracer. There must be a provider."""
     own_tracer: Tracer = provider().get_tracer("raftpay", __version__)
     return own_tracer
+
+
+@contextmanager
+def in_span(name: str, **options: Any) -> Iterator[Span]:
+    """Run the block in a new span, even if the provider raises. `options` are those of `Tracer.start_span`.
+
+    An exception of the block is not recorded, because its message may quote a request.
+    """
+    from opentelemetry.trace import INVALID_SPAN, use_span  # noqa: PLC0415 - only a program with a provider has it
+
+    span: Span = INVALID_SPAN
+    with suppress(Exception):  # The application's samplers and span processors may raise anything.
+        span = _tracer().start_span(name, **options)
+    try:
+        with use_span(span, record_exception=False, set_status_on_exception=False):
+            yield span
+    finally:
+        with suppress(Exception):
+            span.end()
 
 
 class SpanEvent(Struct, frozen=True):
@@ -186,7 +205,7 @@ def _make_span(trace: CallTrace) -> None:
     if port.isdecimal():
         attributes |= {"server.address": host.strip("[]"), "server.port": int(port)}
     with suppress(Exception):  # The application's samplers and span processors may raise anything.
-        span = tracer().start_span(
+        span = _tracer().start_span(
             trace.operation, kind=SpanKind.CLIENT, attributes=attributes, start_time=trace.began_ns
         )
         for event in sorted([*trace.retries, *trace.incidents.values()], key=lambda event: event.time_ns):

@@ -12,7 +12,7 @@ from http import HTTPMethod, HTTPStatus
 from typing import Final
 
 from raftpay import __version__
-from raftpay.client.tracing import tracer
+from raftpay.client.tracing import in_span
 from raftpay.gateway.connection import HttpRequest
 from raftpay.gateway.gateway import Gateway
 from raftpay.gateway.replies import HttpReply
@@ -35,14 +35,7 @@ async def answer_traced(gateway: Gateway, request: HttpRequest) -> HttpReply | N
     if (route := gateway.route_of(request)) is not None:
         name = f"{name} {route}"
         attributes["http.route"] = route
-    with tracer().start_as_current_span(
-        name,
-        propagate.extract(request.headers),
-        SpanKind.SERVER,
-        attributes,
-        record_exception=False,
-        set_status_on_exception=False,
-    ) as span:
+    with in_span(name, context=propagate.extract(request.headers), kind=SpanKind.SERVER, attributes=attributes) as span:
         reply = await gateway.answer(request)
         if (sent := reply or request.stream) is not None:
             span.set_attribute("http.response.status_code", sent.status)

@@ -5,7 +5,7 @@ from contextlib import ExitStack, contextmanager
 from itertools import batched
 from typing import Final
 
-from raftpay.client.tracing import provider, tracer
+from raftpay.client.tracing import in_span, provider
 
 # By default the SDK drops the links of a span beyond this number, and a batch may have more entries.
 _LINKS_MAX: Final = 128
@@ -36,13 +36,5 @@ def linked_to(traceparents: Iterable[str | None]) -> Iterator[None]:
     links = [trace.Link(context) for span in adders if (context := span.get_span_context()).is_valid]
     with ExitStack() as spans:
         for part in batched(links, _LINKS_MAX, strict=False):
-            # A database's error may quote a request, so no exception is recorded.
-            span = tracer().start_as_current_span(
-                "process raftpay_outbox",
-                kind=trace.SpanKind.CONSUMER,
-                links=part,
-                record_exception=False,
-                set_status_on_exception=False,
-            )
-            spans.enter_context(span)
+            spans.enter_context(in_span("process raftpay_outbox", kind=trace.SpanKind.CONSUMER, links=part))
         yield

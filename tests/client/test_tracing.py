@@ -27,7 +27,7 @@ from raftpay.testing import AsyncInMemoryClient, InMemoryClient
 from tests.client.background import background, transfer
 from tests.client.peer import answer_with, hang_up_before, node_and_client, peers, refuse, stay_silent
 from tests.client.samples import FIRST
-from tests.spans import span_of_application
+from tests.spans import break_tracing, span_of_application
 from tests.waiting import wait_until
 
 SECRETS = {"reference": "secret-reference", "metadata": {"secret-key": "secret-value"}}
@@ -161,6 +161,21 @@ def test_a_span_processor_runs_in_the_callers_thread_and_cannot_fail_a_payment(s
         assert client.create_transfer(transfer("t"))
 
     assert threads == [threading.current_thread()]
+
+
+@pytest.mark.parametrize("hook", ["on_start", "on_end"])
+def test_a_provider_that_raises_fails_no_call(monkeypatch, hook):
+    break_tracing(monkeypatch, hook)
+
+    with InMemoryClient() as client:
+        assert client.create_account(ACCOUNTS[0])
+
+
+def test_a_call_works_with_a_version_of_opentelemetry_that_keeps_its_provider_elsewhere(monkeypatch):
+    monkeypatch.delattr(trace, "_TRACER_PROVIDER")
+
+    with InMemoryClient() as client:
+        assert client.create_account(ACCOUNTS[0])
 
 
 def test_an_interrupted_call_gets_its_span(spans, monkeypatch):

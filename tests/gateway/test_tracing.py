@@ -9,7 +9,7 @@ from raftpay.gateway.gateway import GatewayOptions
 from raftpay.gateway.tracing import exporting_spans
 from raftpay.local.ports import free_ports
 from tests.gateway.web import Http, in_process, in_thread
-from tests.spans import collector
+from tests.spans import break_tracing, collector
 
 TRACE_ID, PARENT_ID = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
 TRACEPARENT = f"00-{TRACE_ID}-{PARENT_ID}-01"
@@ -72,3 +72,12 @@ def test_a_gateway_that_must_not_or_cannot_export_still_runs(monkeypatch, caplog
         assert provider() is None
 
     assert warning in caplog.text if warning else not caplog.text
+
+
+@pytest.mark.parametrize("hook", ["on_start", "on_end"])
+def test_a_provider_that_raises_fails_no_request(cluster, accounts, monkeypatch, hook):
+    body = {"debit_account": accounts[0], "credit_account": accounts[1], "amount": "1"}
+    break_tracing(monkeypatch, hook)
+
+    with in_thread(GatewayOptions(cluster.addresses)) as web:
+        assert web("PUT", f"/v1/transfers/despite-{hook}", body).status == 201

@@ -1,8 +1,10 @@
 """The span in which a worker sends a request links to the span that added it."""
 
+import pytest
+
 from raftpay import Transfer
 from tests.outbox.setups import only
-from tests.spans import span_of_application
+from tests.spans import break_tracing, span_of_application
 
 
 def add_in_a_span(app, id_):
@@ -30,3 +32,12 @@ def test_no_link_of_a_large_batch_is_dropped(app, spans):
 
     linked = {link.context.span_id for span in spans("process raftpay_outbox") for link in span.links}
     assert linked == {span.context.span_id for span in spans("checkout")}
+
+
+@only("blocking")
+@pytest.mark.parametrize("hook", ["on_start", "on_end"])
+def test_a_provider_that_raises_stops_no_payment(app, spans, monkeypatch, hook):
+    add_in_a_span(app, "a")
+    break_tracing(monkeypatch, hook)
+
+    assert app.work() == ["a done"]
