@@ -77,6 +77,7 @@ STEPS = [
         totals(cases=r"^([\d,]+) cases, 0 failed$"),
     ),
     Step("judge", "make test-payment-stories SOAK_SECONDS=30", 5, totals(stories=r"^(\d+) stories, all just")),
+    Step("outbox", f"{PYTHON} -m tests.outbox.crashes 1200", 23, totals(done=r"'done': (\d+)")),
     Step("fuzz", "make fuzz INPUTS=2000000", 4, totals(inputs=r"([\d,]+) inputs, [\d.]+ ms at most")),
     Step(
         "mutants",
