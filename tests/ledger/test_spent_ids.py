@@ -37,12 +37,12 @@ def test_python_and_http_say_the_same_of_a_repeated_capture_that_exceeds_its_hol
     result = R.EXCEEDS_PENDING_TRANSFER_AMOUNT
     capture = Transfer("c", "", "", 5, flags=TransferFlag.POST_PENDING | flags, target_id="hold")
 
-    async def sentence():
+    async def send():
         async with peers() as (node,), AsyncClient([node.address], repeats=True) as client:
             node.usual = answer_with([5, bytes([result])])
-            return (await client.create_transfers([capture]))[0].sentence
+            return (await client.create_transfers([capture]))[0]
 
-    told = asyncio.run(sentence())
+    outcome = asyncio.run(send())
 
-    assert told == refusal(result, flags=flags, is_repeat=True).detail
-    assert ("The id is not spent" in told) == bool(flags)
+    assert outcome.sentence == refusal(outcome).detail
+    assert ("The id is not spent" in outcome.sentence) == bool(flags)

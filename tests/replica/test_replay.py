@@ -99,7 +99,8 @@ def rewritten(index: int) -> Change:
         journal = Journal.open(directory.disk, OPTIONS)
         payload = journal.entry(index).payload
         assert payload.count(b"\x07") >= 10
-        journal.rewrite(index, [payload.replace(b"\x07", b"\x08", 1)])
+        # The first two bytes are the entry's type and the command's version.
+        journal.rewrite(index, [payload[:2] + payload[2:].replace(b"\x07", b"\x08", 1)])
         journal.sync()
         journal.close()
 
@@ -159,7 +160,7 @@ def test_entries_of_two_terms_that_nobody_has_to_agree_on_are_no_difference(stop
         journal = Journal.open(directory.disk, OPTIONS)
         payload = journal.entry(LAST).payload
         journal.truncate_from(LAST)
-        journal.append(LAST, 2, payload.replace(b"\x07", b"\x09"))
+        journal.append(LAST, 2, payload[:2] + payload[2:].replace(b"\x07", b"\x09"))
         journal.sync()
         journal.close()
 

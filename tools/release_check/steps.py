@@ -141,6 +141,7 @@ ROWS = [
     Row("fuzzers", ("fuzz", "fuzz-http"), "{inputs:,} inputs, {tests:,} tests of the HTTP API"),
     Row("sanitizers", ("sanitize",), "{tests:,} tests, {transfers:,} transfers"),
     Row("payment files", ("judge",), "{stories:,} stories"),
+    Row("the outbox under crashes", ("outbox",), "{done:,} requests done"),
     Row("other versions", ("versions",), "{tests:,} tests with the lowest and newest dependencies"),
     Row("packages", ("dist",), "the sdist and {wheels} wheel"),
 ]
