@@ -41,7 +41,8 @@ async def fetch(folder: Path, packages: list[str], final_path: Path | None) -> N
 
     platforms = [Platform.current(), Platform("noarch")]
     records = await solve(["conda-forge"], packages, platforms=platforms, virtual_packages=VirtualPackage.detect())
-    await install(records, target_prefix=folder, alternative_target_prefix=final_path)
+    # The path is written into some programs, such as PostgreSQL, which run in other folders.
+    await install(records, target_prefix=folder.absolute(), alternative_target_prefix=final_path)
 
 
 def extract_from_debian(packages: Sequence[str], root: Path) -> None:
