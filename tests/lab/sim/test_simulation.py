@@ -81,7 +81,9 @@ def test_faults_strike_for_a_minimum_time_however_little_is_asked(requests: int)
 
 def test_the_thousands_of_errors_of_a_cluster_without_a_leader_are_freed_at_once() -> None:
     def errors() -> set[Exception]:
-        return {thing for thing in gc.get_objects() if isinstance(thing, NotLeaderError | ConnectionRefusedError)}
+        # `isinstance` would evaluate lazy objects, such as the settings of Django.
+        kinds = NotLeaderError, ConnectionRefusedError
+        return {thing for thing in gc.get_objects() if issubclass(type(thing), kinds)}
 
     of_other_tests = errors()
     gc.disable()
