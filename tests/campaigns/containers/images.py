@@ -13,7 +13,7 @@ from pathlib import Path
 from raftpay.admin.certificates import CA_DAYS, make_gateway_certificate
 from tests.campaigns.systemd import debian
 from tests.campaigns.systemd.debian import ROOT, run
-from tests.releases.table import Release, unpack, version_in
+from tests.releases.table import Release, make_buildable, unpack, version_in
 
 CONTAINERFILE = ROOT / "deploy/Containerfile"
 COMPILER = ("gcc", "libc6-dev")
@@ -101,6 +101,7 @@ def of_release(release: Release) -> Path:
     def fill(folder: Path) -> None:
         with tempfile.TemporaryDirectory() as scratch:
             source = unpack(release, Path(scratch)).root
+            make_buildable(source)
             missing = [name for name in _copied() if not (source / name).exists()]
             run("cp", "--parents", *missing, source, cwd=ROOT)
             _build(source, folder)

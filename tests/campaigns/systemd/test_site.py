@@ -12,7 +12,7 @@ from raftpay.support import native
 from tests.campaigns.systemd import debian, guide
 from tests.campaigns.systemd.debian import ROOT, run
 from tests.campaigns.systemd.machines import new_cgroups
-from tests.releases.table import LAST, compile_once
+from tests.releases.table import LAST, compile_once, make_buildable
 
 TIMEOUT_S = 1800
 
@@ -22,9 +22,7 @@ def build_wheels(folder: Path) -> None:
     build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory"]
     run(*build, folder / "present", cwd=ROOT)
     source = shutil.copytree(compile_once(LAST).root, folder / "source")
-    # The kept source lacks these.
-    for name in ("README.md", "LICENSE", "pyproject.toml"):
-        shutil.copy(ROOT / name, source)
+    make_buildable(source)
     run(*build, folder / "last", cwd=source)
 
 
