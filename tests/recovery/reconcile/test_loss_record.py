@@ -98,10 +98,10 @@ def test_after_a_second_disaster_there_is_no_all_clear_until_the_first_is_closed
         earlier, _ = live.losses()
         code, done = live.apply(second.old)
         assert (code, done["is_good"], done["loss_state"], done["brought_back"]) == (1, False, "reconciled", ["late"])
-        assert f"{earlier.founding_id:x} is still open" in done["unchecked"][0]
+        assert f"{earlier.bootstrap_id:x} is still open" in done["unchecked"][0]
         assert live.run("reconcile", *second.old).exit_code == 1
         code, findings = live.status()
-        assert (code, f"{earlier.founding_id:x}" in findings["loss_open"]) == (0, True)
+        assert (code, f"{earlier.bootstrap_id:x}" in findings["loss_open"]) == (0, True)
 
         # Neither a plan, nor postponing everything, nor a minority of the disks closes the loss.
         assert live.apply(first.old, "--dry-run", "--skip=in", "--skip=o*", "--remember")[1]["loss_state"] == "open"
@@ -122,7 +122,7 @@ def test_after_a_second_disaster_there_is_no_all_clear_until_the_first_is_closed
         assert (code, done["loss_state"], done["unchecked"]) == (0, "reconciled", [])
         assert [one["id"] for one in done["omitted"]] == ["other"]
         assert "loss_open" not in live.status()[1]
-        assert live.run("reconcile", f"--waive={earlier.founding_id:x}", "--reason=x", "--yes").exit_code == 6
+        assert live.run("reconcile", f"--waive={earlier.bootstrap_id:x}", "--reason=x", "--yes").exit_code == 6
 
     after_disasters(run_cluster, tmp_path, monkeypatch, check, LOST, [Transfer("late", "a", "b", 1)])
 
