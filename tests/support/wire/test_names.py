@@ -119,7 +119,8 @@ def test_a_bad_first_address_does_not_hide_the_others(dns, fault):
 @pytest.mark.parametrize("kind", ["webhook", "nats"])
 async def test_a_relay_delivers_to_the_last_known_address(dns, outside_programs, tmp_path, kind):
     async with Receiver() if kind == "webhook" else Brokers(tmp_path, 1) as endpoint:
-        table = endpoint.table("allow_http = true" if kind == "webhook" else "").replace("127.0.0.1", NAME)
+        without_tls = "allow_http = true" if kind == "webhook" else "allow_plaintext = true"
+        table = endpoint.table(without_tls).replace("127.0.0.1", NAME)
         for number, answer in enumerate((["127.0.0.2", "127.0.0.1"], socket.EAI_AGAIN), 1):
             dns.answer = answer
             async with sender(tmp_path, table) as to:
