@@ -335,7 +335,8 @@ def random_calls(client: Client, seed: int, rounds: int, now: datetime) -> Itera
     assert client.create_accounts([Account(name, "EUR", flags=limited if name in LIMITED else 0) for name in ACCOUNTS])
     assert client.create_transfers([Transfer(f"fund-{name}", "bank", name, 20_000) for name in LIMITED])
     draw = RandomArguments(client, seed, now)
-    client.set_day_offset(draw.noon_offset)
+    # Once a period is closed, every later call of this method is refused.
+    yield "set_day_offset", ([draw.noon_offset], {}), client.set_day_offset(draw.noon_offset)
     names = [name for name, (count, _) in METHODS.items() for _ in range(count)]
     for _ in range(rounds):
         for name in draw.rng.sample(names, len(names)):
