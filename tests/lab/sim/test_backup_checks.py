@@ -87,18 +87,6 @@ def test_a_backup_that_is_lost_after_its_cluster_is_no_failure_of_liveness(simul
 
 
 @pytest.mark.long
-def test_the_operator_accepts_a_loss_if_the_store_has_lost_the_entry_that_made_it_synchronous(simulator) -> None:
-    lines: list[str] = []
-    faults = (0, 1, 4, 5, 6, 8, 9, 14, 15, 1000, 1001)
-    plan = SimPlan(170463782422, requests=50, only=faults, spares=True, is_synchronous=True, has_lasting_faults=True)
-
-    outcome = simulate(plan, lines.append)
-
-    assert (outcome.violation, outcome.what) == ("", "")
-    assert any("the operator accepts a loss" in line for line in lines)
-
-
-@pytest.mark.long
 @pytest.mark.parametrize(
     "mutant", [one for one in (*backups.MUTANTS, *standbys.MUTANTS) if one.violation], ids=lambda one: one.name
 )

@@ -50,17 +50,23 @@ def test_a_successor_keeps_the_lineage(ending: ScenarioEnding, suspend: SuspendK
     assert simulation.standby.epoch.lineage == 0
 
 
+def turn_synchronous_unseen_and_lose_the_primary(sites, account_id: str) -> None:
+    """The standby is disarmed and cut off from the target. So it reads neither that change nor the new account."""
+    sites.change(standby=0)
+    primary = sites.run.cluster
+    sites.lose()
+    sites.cuts[EVERYONE] = StoreCondition.THROTTLING
+    object.__setattr__(primary.world.site, "backup", replace(sites.run.backup.config, synchronous=True))
+    primary.switch_on()
+    assert sites.until(lambda: sites.run.invariants.synchronous.promised_max)
+    sites.ask(lambda client: client.create_accounts([Account(account_id, "EUR")]))
+    sites.lose()
+
+
 def test_a_standby_is_promoted_without_loss_if_only_the_tail_says_that_the_backup_is_synchronous() -> None:
     with two_sites() as sites:
-        sites.change(standby=0)
         primary, machine = sites.run.cluster, sites.leader.process.replica.machine
-        sites.lose()
-        sites.cuts[EVERYONE] = StoreCondition.THROTTLING
-        object.__setattr__(primary.world.site, "backup", replace(sites.run.backup.config, synchronous=True))
-        primary.switch_on()
-        assert sites.until(lambda: sites.run.invariants.synchronous.promised_max)
-        sites.ask(lambda client: client.create_accounts([Account("only-in-the-tail", "EUR")]))
-        sites.lose()
+        turn_synchronous_unseen_and_lose_the_primary(sites, "only-in-the-tail")
         # Leave the target as if only the leader had uploaded since the restart, which it does into the tail.
         objects, log = sites.run.backup.objects, BackupRepository(sites.store).log(CLUSTER, sites.origin)
         for block in list(log.chained(machine.epoch.index + 1)):
@@ -78,6 +84,27 @@ def test_a_standby_is_promoted_without_loss_if_only_the_tail_says_that_the_backu
         assert sites.until(sites.is_open, 10.0)
         assert machine.epoch.lineage == 0
         assert sites.leader.process.replica.ledger.lookup_accounts(["only-in-the-tail"]) != [None]
+
+
+def test_the_operator_accepts_a_loss_if_the_store_has_lost_the_entry_that_made_it_synchronous() -> None:
+    with two_sites() as sites:
+        backup, standby, machine = sites.run.backup, sites.run.standby, sites.leader.process.replica.machine
+        turn_synchronous_unseen_and_lose_the_primary(sites, "lost")
+        log, unread = BackupRepository(sites.store).log(CLUSTER, sites.origin), machine.epoch.index + 1
+        for block in [*log.chained(unread), *log.tail(unread)]:
+            backup._deleted[block.name] = backup.objects.pop(block.name)
+        backup.has_lost = True
+        sites.cuts.clear()
+        standby._scenario = replace(standby._scenario, is_synchronous=True, is_armed=False)
+        standby.unattended.needs_operator = standby.keeps_primary_away = True
+        standby._programs.insert(0, program_for(sites.run.cluster.world, "127.0.0.3:2", standby.names, sites.run._rng))
+
+        standby._start_takeover()
+
+        assert sites.until(sites.is_open, 60.0)
+        assert standby._has_accepted_loss
+        assert machine.epoch.lineage != 0
+        assert sites.leader.process.replica.ledger.lookup_accounts(["lost"]) == [None]
 
 
 async def promote(client: AsyncClient) -> None:
