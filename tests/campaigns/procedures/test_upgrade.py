@@ -11,7 +11,7 @@ from tests.campaigns.procedures.deployment import add_standby, deploy, host_of, 
 from tests.campaigns.procedures.prometheus import ALERTS, Prometheus
 from tests.campaigns.procedures.systemd import DEADLINE_S
 from tests.docs.manual import block
-from tests.releases.table import LAST, PRESENT, unpack
+from tests.releases.table import LAST, PRESENT, compile_once
 
 pytestmark = pytest.mark.usefixtures("earlier_releases", "outside_programs")
 
@@ -59,7 +59,7 @@ def test_both_sites_go_back_to_the_last_release_and_are_upgraded_again(machines,
     target = make_target()
     primary = deploy(machines, f"--backup {target} --gateway n1")
     standby = add_standby(primary)
-    old = unpack(LAST, tmp_path / "old-release")
+    old = compile_once(LAST)
     earlier_alerts = write_earlier_alerts(tmp_path / "earlier-alerts.yaml")
 
     with closing(Prometheus(primary, TARGETS, earlier_alerts)) as prometheus, Shop(primary) as shop:
