@@ -10,6 +10,7 @@ import os
 import random
 from collections import deque
 from contextlib import ExitStack
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -35,8 +36,7 @@ def free_ports(count: int) -> list[int]:
     # If the ephemeral range covers nearly all ports, bind to port 0 and let the kernel choose.
     candidates = iter([0] * _TRIES)
     if ephemeral_start - _PORT_MIN >= _RANGE_MIN:
-        # Each process uses only every 16th port, offset by its pid, so that parallel runs rarely pick the same one.
-        own_share = range(_PORT_MIN + os.getpid() % _SHARES, ephemeral_start, _SHARES)
+        own_share = _claim_share(os.getpid(), ephemeral_start)
         shuffled = random.SystemRandom().sample(own_share, len(own_share))
         recent = set(_recent)
         # False sorts before True, so the recently returned ports come last.
@@ -76,6 +76,21 @@ def free_pairs(nodes: int) -> list[tuple[int, int]]:
     """Return a free peer port and a free client port for each node."""
     ports = free_ports(2 * nodes)
     return list(zip(ports[:nodes], ports[nodes:], strict=True))
+
+
+@cache
+def _claim_share(pid: int, ephemeral_start: int) -> range:
+    """Return a share of the ports that no other running process has claimed, or any share if all are claimed.
+
+    A port looks free until its node has started, so two processes with the same share could both choose it. A process
+    claims a share by keeping the share's last port reserved until it exits.
+    """
+    shares = [range(_PORT_MIN + (pid + offset) % _SHARES, ephemeral_start, _SHARES) for offset in range(_SHARES)]
+    for share in shares:
+        if (claim := try_reserve_port(LOOPBACK, share[-1])) is not None:
+            claim.detach()
+            return share
+    return shares[0]
 
 
 def _ephemeral_low() -> int:

@@ -1,6 +1,7 @@
 """Ports for local clusters: free, different, and not among those that the kernel gives away by itself."""
 
 import contextlib
+import os
 import socket
 import sys
 from pathlib import Path
@@ -64,3 +65,14 @@ def test_a_base_port_without_room_above_it_is_refused(base: int) -> None:
 
 def test_a_port_is_not_returned_again_before_its_program_can_have_started():
     assert len({port for _ in range(20) for port in free_ports(10)}) == 200
+
+
+def test_two_processes_whose_ids_are_16_apart_never_get_the_same_port(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A port looks free until its node has started."""
+    first, other_pid = free_ports(200), os.getpid() + 16
+    with monkeypatch.context() as other_process:
+        other_process.setattr(os, "getpid", lambda: other_pid)
+        other_process.setattr("raftpay.local.ports._recent", [])
+        second = free_ports(200)
+
+    assert set(first).isdisjoint(second)
