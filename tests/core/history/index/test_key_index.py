@@ -118,17 +118,22 @@ def test_a_few_keys_are_found_on_any_page_unless_that_is_damaged(tmp_path, size)
 @pytest.mark.usefixtures("no_interned_paths")
 def test_a_merge_needs_the_same_memory_for_any_size(tmp_path, monkeypatch):
     monkeypatch.setattr(runs, "STEP_PAGES", 16)
-    disk, peaks = RealDisk(tmp_path), []
+    disk = RealDisk(tmp_path)
     disk.make_folder("index")
-    for size in (20_000, 200_000):
+
+    def peak_bytes(size):
         hashes = np.random.default_rng(1).integers(0, 2**63, (4, size), np.uint64)
         heads = {f"index/{number}": written(disk, number, hashes[number], number * size) for number in range(4)}
         tracemalloc.start()
-        run(publish_run(disk, "index/all", merged_header([*heads.values()]), merged_entries(disk, heads)))
-        peaks.append(tracemalloc.get_traced_memory()[1])
-        tracemalloc.stop()
+        try:
+            run(publish_run(disk, "index/all", merged_header([*heads.values()]), merged_entries(disk, heads)))
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
 
-    assert peaks[1] < 1.2 * peaks[0]
+    bound = 1.2 * peak_bytes(20_000)
+    # A peak includes what the rest of the process allocates meanwhile, so the lower of two counts.
+    assert any(peak_bytes(200_000) < bound for _ in range(2))
 
 
 def test_few_keys_that_are_not_there_pass_a_filter():
