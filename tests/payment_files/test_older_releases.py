@@ -96,6 +96,23 @@ def test_a_longer_export_of_an_order_of_0_13_0_is_refused(office, pay_then, adde
     assert (office.pay(pain001(*added, *paid, message_id="M2").decode()), office.has("ann")) == (2, [4])
 
 
+@pytest.mark.parametrize("paid_count", [2, pytest.param(3, marks=pytest.mark.medium)], ids=["continued", "finished"])
+def test_what_0_13_0_has_paid_in_an_order_of_this_release_is_not_paid_again(office, pay_then, paid_count):
+    assert office.pay(order("ann", "bob", "cho", message_id="M0", date="2025-12-05")) == 0
+    node = office.node
+    node.created.clear()
+    node.script, node.are_notes_scripted = lambda _: Fate.INVALID if node.created else Fate.ANSWER, True
+    office.pay(order("ann", "bob", "cho"), "--batch", "1")
+    node.are_notes_scripted = False
+    assert office.has("ann", "bob", "cho") == [2, 1, 1]
+    pay_then(V0_13, order("ann", "bob", "cho"), paid_count=paid_count)
+
+    assert office.pay(order("ann", "bob", "poor", message_id="M2")) == 2
+    assert "with the MsgId M1" in office.said
+    assert office.pay(order("ann", "poor", message_id="M2")) == 1
+    assert office.has("ann", "bob", "poor") == [2, 2, 1]
+
+
 def test_a_line_that_0_13_0_has_paid_under_an_error_is_not_simply_to_be_repaired(office, pay_then):
     pay_then(V0_13, f"id,{HEADER}#N/A,{LINES[0]}p2,{LINES[1]}")
 

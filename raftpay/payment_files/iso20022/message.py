@@ -114,6 +114,19 @@ def message_digest(kind: str, message_id: str) -> str:
     return digest(f"{kind} {message_id}")[:16]
 
 
+def claim_key(payment: Transfer, end_to_end_id: str, day: str) -> str:
+    """Return the hash that equal payments of one debtor share. Ledgers store it, so the formula must not change."""
+    # Without an EndToEndId, only the text tells two equal payments apart.
+    text = payment.reference if end_to_end_id == values.NOT_PROVIDED else ""
+    return digest(f"{payment.credit_account}\0{end_to_end_id}\0{payment.amount}\0{payment.currency}\0{day}\0{text}")
+
+
+def claim_id(payment: Transfer, key: str) -> str:
+    """Return the id of the payment's claim with this key."""
+    # Nodes reserve ids of this form for the account's owner. The eight digits make a collision less likely.
+    return f"{ID_PREFIX}{payment.debit_account}:{key[:16]}:{int(key[16:], 16) % 10**8:08}"
+
+
 class IsoMessage:
     """Parses and validates one ISO 20022 message. Call `read` once; the attributes are complete when it has ended.
 
@@ -127,7 +140,7 @@ class IsoMessage:
         self.debtors: dict[str, None] = {}
         # The first DEBTORS_MAX payment returns of a pacs.004 message. They are kept to look up the accounts they debit.
         self.returns: list[Transfer] = []
-        # Some payments of a pain.001 that have an EndToEndId, each with its execution date.
+        # Some payments of a pain.001 that have an EndToEndId, each with its claim's id and its execution date.
         self.samples: list[tuple[Transfer, str]] = []
         self._next_sample = 0
         # The sum of the hashes of a pain.001's claims, which depends on every payment's date but not on their order.
@@ -283,30 +296,28 @@ class IsoMessage:
         payment_id = f"{self.record_ids[0]}:{self.count + 1}"
         identifiers = PaymentIdentifiers(payment_id, self._block_number, block_id, *_payment_ids(fields), due)
         transfer = _credit_transfer(identifiers, debtor, fields, amount, currency)
-        if identifiers.end_to_end_id != values.NOT_PROVIDED:
+        has_id = identifiers.end_to_end_id != values.NOT_PROVIDED
+        if has_id:
             self._first_end_to_end_id = self._first_end_to_end_id or identifiers.end_to_end_id
-            if self.count >= self._next_sample and len(self.samples) < 2 * _TOP_SAMPLES:
-                self.samples.append((transfer, day))
-                self._next_sample = self._stated_count * (len(self.samples) - _TOP_SAMPLES) // _TOP_SAMPLES
         elif self._stated_count == 1:
             # Nothing suggests that a lone payment without an EndToEndId is a copy of an equal one.
             return transfer, identifiers
-        return replace(transfer, target_id=self._claim_id(transfer, identifiers.end_to_end_id, day)), identifiers
+        transfer = replace(transfer, target_id=self._add_claim(transfer, identifiers.end_to_end_id, day))
+        if has_id and self.count >= self._next_sample and len(self.samples) < 2 * _TOP_SAMPLES:
+            self.samples.append((transfer, day))
+            self._next_sample = self._stated_count * (len(self.samples) - _TOP_SAMPLES) // _TOP_SAMPLES
+        return transfer, identifiers
 
-    def _claim_id(self, payment: Transfer, end_to_end_id: str, day: str) -> str:
-        """Return the id of a payment's claim. Ledgers store it, so the formula must not change."""
-        # Without an EndToEndId, only the text tells two equal payments apart.
-        text = payment.reference if end_to_end_id == values.NOT_PROVIDED else ""
-        key = digest(f"{payment.credit_account}\0{end_to_end_id}\0{payment.amount}\0{payment.currency}\0{day}\0{text}")
-        prefix = f"{ID_PREFIX}{payment.debit_account}:"
+    def _add_claim(self, payment: Transfer, end_to_end_id: str, day: str) -> str:
+        """Count a payment's claim, and return its id. Ledgers store it, so the formula must not change."""
+        key = claim_key(payment, end_to_end_id, day)
         if end_to_end_id in (values.NOT_PROVIDED, self._first_end_to_end_id):
             # Equal payments of one message are all meant, so each gets a claim of its own.
-            self._occurrences[prefix + key] += 1
-            if (occurrence := self._occurrences[prefix + key]) > 1:
+            self._occurrences[payment.debit_account + key] += 1
+            if (occurrence := self._occurrences[payment.debit_account + key]) > 1:
                 key = digest(f"{key} {occurrence}")
         self.claim_sum += int(key, 16)
-        # Nodes reserve ids of this form for the account's owner. The eight digits make a collision less likely.
-        return f"{prefix}{key[:16]}:{int(key[16:], 16) % 10**8:08}"
+        return claim_id(payment, key)
 
     def _begin_block(self, block: Fields) -> None:
         """Read the values that all payments of a pain.001's block share."""

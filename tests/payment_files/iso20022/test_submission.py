@@ -292,6 +292,17 @@ def test_equal_orders_are_all_paid_for_other_dates_or_as_lone_payments_without_i
     assert office.received() == 4000
 
 
+@pytest.mark.parametrize("other_date", ["2026-06-05", "2999-01-01"], ids=["finished", "unfinished"])
+def test_an_equal_payment_for_another_date_is_made_after_an_order_with_several_dates(office, other_date):
+    office.post(
+        pain001(office.payment("rent", date="2026-03-05"), office.payment("E2", date=other_date, amount="0.01"))
+    )
+
+    for month in (1, 4):
+        (answer,) = office.post(pain001(office.payment("rent", date=f"2026-0{month}-05"), message_id=f"rent-{month}"))
+        assert answer.status == "ACSC"
+
+
 def test_a_second_partial_return_without_an_id_is_not_called_paid(office):
     office.post(pacs008(office.payment("E1", uetr=UETRS[50]), office.payment("E2", uetr=UETRS[51])))
     part, whole = office.payment("", uetr=UETRS[50], amount="3"), office.payment("", uetr=UETRS[51])
