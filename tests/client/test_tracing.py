@@ -101,6 +101,20 @@ async def test_calls_that_share_a_request_each_get_its_retries_and_its_last_node
 
 
 @pytest.mark.unhurried
+async def test_calls_that_are_sent_apart_after_a_rejection_each_show_that_retry(spans):
+    async with node_and_client() as (node, client):
+        node.script.append(refuse("invalid"))
+        await asyncio.gather(client.create_transfer(transfer("a")), client.create_transfer(transfer("b")))
+
+    assert (node.batches(), len(spans())) == ([["a", "b"], ["a"], ["b"]], 2)
+    for span in spans():
+        (retry,) = span.events
+        assert (retry.name, retry.attributes["raftpay.pause_s"]) == ("raftpay.retry", 0)
+        assert "rejected a request that was shared" in retry.attributes["raftpay.reason"]
+        assert span.attributes["raftpay.attempts"] == 2
+
+
+@pytest.mark.unhurried
 async def test_a_failed_call_has_the_type_of_its_error_but_not_the_message(spans):
     async with node_and_client() as (node, client):
         node.script.append(refuse("invalid", message="found the reference 'secret'"))

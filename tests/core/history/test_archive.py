@@ -16,6 +16,7 @@ from msgspec import structs
 from raftpay.core.history import chain
 from raftpay.core.history.archive import Archive
 from raftpay.core.history.columns import genesis, segment_of, tables_of
+from raftpay.core.history.groups import GroupFiles
 from raftpay.core.history.parquet.store import ExpectedRows
 from raftpay.core.history.queries import SealedFiles
 from raftpay.core.history.verification import check_derived
@@ -123,6 +124,18 @@ def test_texts_cut_in_another_place_are_another_digest() -> None:
     shifted = structs.replace(rows, failed=["ab", "c"])
 
     assert segment_of(structs.replace(rows, failed=["a", "bc"])).digest(b"") != segment_of(shifted).digest(b"")
+
+
+@pytest.mark.parametrize("link", [2**31, 2**32 - 1, 2**32])
+def test_a_link_beyond_32_bits_has_another_digest_than_what_it_would_wrap_to(link: int) -> None:
+    segment = segment_of(segments(2, 20)[0])
+    links = segment.transfers.numbers["link"]
+    links[-1] = link
+    digest = segment.digest(b"")
+
+    links[:] = links.astype("<i4")
+
+    assert segment.digest(b"") != digest
 
 
 def test_each_segment_carries_the_digest_of_the_one_before() -> None:
@@ -338,6 +351,20 @@ def test_a_corrupt_list_is_made_again(monkeypatch: pytest.MonkeyPatch, repair: s
 
     run(check_derived(named[0].name, disk.open))
     assert archive.state_files == named
+
+
+def test_a_step_checks_the_files_of_one_group_at_most() -> None:
+    """Other jobs of the same thread run only between steps."""
+    disk = SimDisk()
+    archive = WithCatalogs.open(disk, CLUSTER, PLAIN)
+    for segment in segments(11, *[2] * 6):
+        run(archive.seal(segment))
+    groups = GroupFiles(disk, archive.sealed, archive.list_segments)
+
+    checked_counts = {len(groups.lists) for _ in groups.write()}
+
+    assert checked_counts >= {1, 2}
+    assert list(groups.lists) == archive.state_files
 
 
 def test_a_changed_segment_is_said_when_its_derived_files_are_made() -> None:

@@ -306,6 +306,18 @@ def test_the_files_of_another_release_are_accepted_and_remembered():
     assert archive.summarised_files == other.summarised_files != named.summarised_files
 
 
+@pytest.mark.parametrize("own_segments", [2, 3], ids=["part of a group", "a whole group"])
+def test_a_node_with_files_of_another_release_keeps_and_names_the_lists_of_the_snapshot(own_segments):
+    source, archive = complete(ROWS[:4]), complete(ROWS[:own_segments], STORE)
+    listed = source.state_files[0]
+    copy_summaries(source, archive.disk)
+
+    run(archive.take_summaries(source.summarised_files))
+
+    assert archive.state_files[0] == listed
+    assert read_whole(archive.disk, listed.name) == read_whole(source.disk, listed.name)
+
+
 def test_a_summary_that_hides_an_id_stops_the_node():
     source = complete(ROWS[:1])
     disk, name = SimDisk(), chain.summary_name(source.sealed.manifest(0))

@@ -66,6 +66,13 @@ def test_so_it_is_from_real_files(tmp_path, monkeypatch, seed, mask):
             check_accounts(pair)
 
 
+@pytest.mark.parametrize("limit", [0, 10], ids=["a prefetch", "a search"])
+def test_a_key_has_no_rows_before_the_first_segment_is_sealed(limit):
+    files = SideBySide(Random(1)).files
+
+    assert run_slices(files.rows(RowQuery(0, 100, limit, reference="rent"), [])) == []
+
+
 def test_a_search_uses_what_was_read_ahead_for_it_once_and_only_if_no_segment_has_come(monkeypatch):
     pair, reads, try_few = SideBySide(Random(4)), [], KeyIndex.try_few
     monkeypatch.setattr(KeyIndex, "try_few", lambda *arguments: reads.append(1) or try_few(*arguments))

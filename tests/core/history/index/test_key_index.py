@@ -15,7 +15,7 @@ import pytest
 
 from raftpay.client import new_id
 from raftpay.core.history.archive import Archive
-from raftpay.core.history.index import run_reader, runs
+from raftpay.core.history.index import key_index, run_reader, runs
 from raftpay.core.history.index.keys import IndexEntries, KeyHasher, KeyKind, PackedKeys
 from raftpay.core.history.index.pages import PageDamagedError
 from raftpay.core.history.index.read_cache import ReadCache
@@ -29,6 +29,7 @@ from raftpay.errors import DiskFullError
 from raftpay.support import native
 from raftpay.support.native import page_cache
 from raftpay_lab.sim.world.disk import PowerLossError, SimDisk, SimFile
+from tests.core.history.cold_disk import run_jobs
 from tests.core.history.histories import PLAIN, HistoryMaker, run
 from tests.core.history.side_by_side import EagerArchive, SideBySide, check_ids, check_rows
 from tests.harness.garbage import no_cycles
@@ -237,6 +238,20 @@ def test_runs_stay_few_and_a_start_reads_no_file_for_each_segment(reads, monkeyp
     assert run_slices(SealedFiles(again).find(ids)).keys() == set(ids)
 
 
+@pytest.mark.fast
+def test_merges_keep_up_with_new_segments_without_any_idle_time(monkeypatch):
+    # With such small steps, a segment of 100 rows needs more of them than each call does anyway.
+    monkeypatch.setattr(runs, "STEP_PAGES", 1)
+    monkeypatch.setattr(key_index, "STEP_PAGES", 1)
+    monkeypatch.setattr(key_index, "STEPS_PER_CALL", 1)
+    archive, maker = EagerArchive.open(SimDisk(), "pay-1", PLAIN), HistoryMaker(Random(1))
+
+    for _ in range(7):
+        run(archive.seal(maker.segment(100)))
+
+    assert len(archive.index.runs) <= 3
+
+
 def test_a_thorough_start_notices_that_an_old_file_is_gone():
     pair = SideBySide(Random(1))
     pair.seal(4, 20)
@@ -325,6 +340,22 @@ def test_a_start_rebuilds_only_the_runs_that_are_lost(reads):
     check_ids(pair)
 
 
+@pytest.mark.fast
+@pytest.mark.parametrize("change", [-1, 1], ids=["older", "newer"])
+def test_a_start_rebuilds_a_run_of_another_format_version(monkeypatch, change):
+    pair = SideBySide(Random(3))
+    with monkeypatch.context() as other_release:
+        other_release.setattr(runs, "FORMAT_VERSION", runs.FORMAT_VERSION + change)
+        pair.seal(1, 30)
+    name = pair.archive.index.runs[0].name
+    foreign = read_whole(pair.disk, name)
+
+    pair.archive = EagerArchive.open(pair.disk, "pay-1", PLAIN)
+
+    assert read_whole(pair.disk, name) != foreign
+    check_ids(pair)
+
+
 def test_a_start_with_one_run_lost_and_a_later_one_damaged_goes_on(monkeypatch):
     with monkeypatch.context() as unmerged:
         unmerged.setattr(EagerArchive.index_type, "unmerged", 99)
@@ -407,6 +438,20 @@ def test_only_jobs_wait_for_the_disk(tmp_path: Path, monkeypatch):
     # Now the files are open, and the kernel has their pages.
     assert (jobs_of_a_search() == 0) == can_try
     archive.close()
+
+
+@pytest.mark.fast
+@pytest.mark.skipif(native.IS_COMPILED, reason="compiled code reads from the page cache")
+def test_without_compiled_code_one_job_opens_and_reads_a_file(tmp_path):
+    (tmp_path / "file").write_bytes(b"content")
+    cache, jobs = ReadCache(), []
+
+    def read():
+        with closing(cache.open(RealDisk(tmp_path), "file")) as file:
+            return cache.pread(file, 7, 0)
+
+    assert run_jobs(cache.do(read), after_job=lambda: jobs.append(1)) == b"content"
+    assert len(jobs) == 1
 
 
 @pytest.mark.parametrize("damage", ["flipped", "cut short"])

@@ -12,11 +12,14 @@ from raftpay.core.history.chain import manifest_of
 from raftpay.core.history.column_loops import try_unhex_uuids
 from raftpay.core.history.columns import genesis, segment_of
 from raftpay.core.history.index import lookup_records
-from raftpay.core.history.index.lookup_format import encode_lookup
+from raftpay.core.history.index.lookup_format import HEAD_STRIDE, encode_lookup
 from raftpay.core.history.index.lookup_reader import open_lookup
 from raftpay.core.history.index.read_cache import ReadCache
+from raftpay.core.ledger.ledger import Ledger
 from raftpay.core.ledger.row import LedgerRow
+from raftpay.core.ledger.snapshot.window import WindowSizes
 from raftpay.core.storage.overlay import file_in_memory
+from raftpay.model import Account, Command, CreateAccounts, CreateTransfers, Transfer
 from tests.core.history.columnar import encode_columnar
 from tests.core.history.histories import HistoryMaker
 
@@ -61,6 +64,21 @@ def test_both_layouts_give_the_same_rows_and_the_same_directory(kind):
     for account in range(42):
         assert places_of(new, account) == places_of(old, account)
     assert sum(len(places_of(new, account)) for account in range(42)) > len(new)
+
+
+@pytest.mark.parametrize("encode", [encode_columnar, encode_lookup])
+def test_each_account_finds_its_row_in_a_directory_of_several_parts(encode):
+    count = HEAD_STRIDE // 2 + 2
+    ledger = Ledger(sizes=WindowSizes(count, count))
+    ledger.apply(Command(1, [CreateAccounts([Account(f"a{at}", "EUR") for at in range(2 * count)])]))
+    payments = [Transfer(f"t{at}", f"a{2 * at}", f"a{2 * at + 1}", 1) for at in range(count)]
+    ledger.apply(Command(ledger.time + 1, [CreateTransfers(payments)]))
+    segment = segment_of(ledger.segments()[-1].rows())
+    content = encode(segment, manifest_of(segment, genesis("pay-1")), [])
+    lookup = open_lookup(file_in_memory("lookup", [b"".join(content)]), ReadCache())
+
+    assert [places_of(lookup, account) for account in range(2 * count)] == [[at // 2] for at in range(2 * count)]
+    assert places_of(lookup, 2 * count) == []
 
 
 @pytest.mark.parametrize("kind", range(4))

@@ -1,5 +1,7 @@
 """Parquet files as DuckDB finds them: every value, its type, and what lets a query skip row groups."""
 
+import os
+import tempfile
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -10,7 +12,7 @@ import pytest
 
 from raftpay.core.history.columns import Numbers, TableColumns, segment_of, tables_of
 from raftpay.core.history.parquet.codec import ROW_GROUP_ROWS, parquet_file
-from raftpay.core.history.parquet.store import ExpectedRows
+from raftpay.core.history.parquet.store import ExpectedRows, memory_file
 from raftpay.core.ledger.row import joined_texts
 from raftpay.errors import CorruptionError
 from tests.core.history.histories import STORE, HistoryMaker
@@ -141,3 +143,16 @@ def test_the_metadata_are_what_the_format_asks_of_a_writer(tmp_path: Path, colum
     assert all(meanings[name].startswith("IntType(") and "isSigned=0" in meanings[name] for name in ("debit", "code"))
     assert (author.split()[:2], version) == (["raftpay", "version"], 1)
     assert query(tmp_path, "SELECT DISTINCT coalesce(file_offset, 0) FROM parquet_metadata(FILE)") == [(0,)]
+
+
+@pytest.mark.fast
+def test_without_proc_duckdb_gets_a_temporary_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Linux may have no /proc, as in a chroot."""
+    is_folder = os.path.isdir
+    monkeypatch.setattr(os.path, "isdir", lambda path: not str(path).startswith("/proc") and is_folder(path))
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+
+    with memory_file(b"content") as path:
+        assert (Path(path).parent, Path(path).read_bytes()) == (tmp_path, b"content")
+
+    assert not [*tmp_path.iterdir()]
