@@ -24,6 +24,7 @@ from raftpay.model import (
 )
 from tests.core.ledger.real import Real
 from tests.core.ledger.sealing_ledger import ACCOUNTS, F, SealingLedger
+from tests.harness.tables import table
 
 EXCHANGE = Transaction(
     "x", [Transfer("", "ann", "bank", 500, flags=F.BALANCING_DEBIT), Transfer("", "fx", "ann:usd", 108)]
@@ -188,6 +189,29 @@ def test_a_retry_that_lacks_the_last_leg_is_another_transaction() -> None:
     shorter = replace(EXCHANGE, legs=EXCHANGE.legs[:1])
 
     assert bank.send(CreateTransactions([shorter], "till")) == ["exists_with_different_legs"]
+
+
+@table(
+    "shared, own, result",
+    {
+        "the same metadata": ({"order": "7"}, {"part": "fee"}, "exists"),
+        "none": (None, None, "exists"),
+        "only that of the transaction": ({"order": "7"}, None, "exists"),
+        "only that of the leg": (None, {"part": "fee"}, "exists"),
+        "another value for the transaction": ({"order": "8"}, {"part": "fee"}, "exists_with_different_metadata"),
+        "another value for the leg": ({"order": "7"}, {"part": "tax"}, "exists_with_different_metadata"),
+    },
+)
+def test_a_retry_is_compared_only_by_the_metadata_that_it_sends(
+    shared: dict | None, own: dict | None, result: str
+) -> None:
+    bank = SealingLedger()
+    leg = Transfer("", "bank", "shop", 5, metadata={"part": "fee"})
+    bank.transact(Transaction("t", [leg], metadata={"order": "7"}))
+
+    retry = Transaction("t", [replace(leg, metadata=own)], metadata=shared)
+
+    assert bank.send(CreateTransactions([retry], "till")) == [result]
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 import ast
 import inspect
 import re
+import time
 from importlib.metadata import version
 from pathlib import Path
 
@@ -51,6 +52,14 @@ def test_there_is_no_method_to_replicate_in_the_engine() -> None:
 
 def test_pickle_is_out_of_reach_of_the_engine() -> None:
     assert type(syncobj.pickle).__name__ == "_PickleRefused"
+
+
+def test_another_user_of_pysyncobj_in_the_process_keeps_its_clock(lab, monkeypatch) -> None:
+    monkeypatch.setattr(syncobj, "monotonicTime", time.monotonic)
+
+    lab.elect("n1")
+
+    assert syncobj.monotonicTime is time.monotonic
 
 
 def _names(path: Path) -> set[str]:

@@ -73,6 +73,23 @@ def test_a_leader_learns_from_a_waiting_follower_what_that_has_applied(lab):
     assert applied(lab) == [4, 4, 4]
 
 
+@pytest.mark.parametrize("is_synchronous", [True, False])
+def test_a_leader_says_unasked_what_it_has_applied_but_only_with_a_synchronous_backup(lab, is_synchronous):
+    leader = lab.elect("n1")
+    lab.run_s(0.1)
+    lab.host.is_synchronous = is_synchronous
+    lab.propose(b"payment")
+    lab.settle()
+    leader.release(3)
+    leader.advance()
+    assert leader.applied_index == 3
+
+    lab.clock.now_s += 1.5 * leader.timeouts.heartbeat_s
+    leader.tick()
+
+    assert set(take(lab, "n1", "n2", Applied)) == ({Applied(3)} if is_synchronous else set())
+
+
 def test_followers_apply_a_released_entry_on_which_the_leader_is_stuck(lab):
     leader = hold_three(lab)
 

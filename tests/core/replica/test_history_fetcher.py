@@ -8,6 +8,8 @@ import pytest
 
 from raftpay.core.history.missing import is_partial, mark_partial
 from raftpay.core.ledger.slices import HistoryWait
+from raftpay.core.raft.io.file_transfer import FileTransfers
+from raftpay.core.raft.state_machine import SnapshotOptions
 from raftpay.core.replica.history_fetcher import HistoryFetcher
 from raftpay.core.replica.stored import StoredReplica
 from raftpay.core.storage.atomic_files import read_parts, run_steps
@@ -196,3 +198,26 @@ def test_a_stopped_fetcher_writes_nothing(node, partial):
         partial.fetcher.look()
 
     assert partial.disk.files() == files
+
+
+def test_a_stopped_fetcher_asks_its_peers_for_nothing_more(node, partial):
+    asked = []
+    files = node.raft.files = FileTransfers(
+        journal=partial.journal,
+        disk=partial.disk,
+        options=SnapshotOptions(),
+        now=node.loop.time,
+        send=lambda peer, _request: asked.append(peer),
+        connected=lambda: ["n2"],
+    )
+    partial.fetcher.look()
+    node.run_s(0.1)
+    assert asked
+    asked.clear()
+
+    partial.fetcher.stop()
+    node.run_s(0.1)
+    files.on_reconnected("n2")  # A download that is still under way would repeat its request.
+    files.tick()
+
+    assert asked == []

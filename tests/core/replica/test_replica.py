@@ -116,6 +116,35 @@ def test_damage_that_a_start_gets_around_is_reported_and_repaired(node, replica,
     assert restarted.ledger.transfer_count == 2 * PAID
 
 
+def test_one_snapshot_replaces_a_damaged_one_even_if_payments_arrive_while_it_is_written(node, replica):
+    def slow_disk():
+        while is_disk_slow:
+            yield
+
+    replica.pay(1)
+    replica.take_snapshot()
+    name = replica.snapshots.newest.name
+    disk = replica.shut_down()
+    disk.flip_bit(name, 20)
+    restarted = SoleVoter(node, disk)
+    snapshots = restarted.raft.snapshots
+    node.result_of(restarted.start(PlainHost()))
+    is_disk_slow = True
+    restarted.background.run(slow_disk(), nothing)
+    node.run_s(5, until=lambda: snapshots.is_writing)
+    index = restarted.raft.applied_index
+
+    restarted.pay(1)
+    node.run_s(1.5)
+    assert snapshots.is_writing
+    assert restarted.raft.applied_index > index
+    is_disk_slow = False
+    node.run_s(3)
+
+    assert restarted.scrubber.damaged == []
+    assert snapshots.index == index
+
+
 def test_a_replica_that_has_diverged_does_not_start_again(node, replica):
     replica.raft.fail(DivergedLedgerError("it differs"))
 
