@@ -1,6 +1,7 @@
 """Which history a rebuild downloads, and what a new node's directory gets of it."""
 
 from contextlib import closing
+from dataclasses import replace
 from itertools import pairwise
 
 import pytest
@@ -12,11 +13,11 @@ from raftpay.core.storage.disk import RealDisk
 from raftpay.core.storage.snapshots import StateFile
 from raftpay.errors import CorruptionError
 from raftpay.recovery.backup import rebuild
-from raftpay.recovery.backup.rebuild import LazyRestore, _MissingFiles, copy_state
+from raftpay.recovery.backup.rebuild import LazyRestore, _MissingFiles, copy_state, rebuild_ledger
 from raftpay_lab.sim.world.disk import SimDisk
-from tests.harness.lone_node import CLUSTER, PARTS, URL, copy_of, lose_history
+from tests.harness.lone_node import CLUSTER, PARTS, SIZES, URL, copy_of, lose_history
 from tests.harness.tables import case, table
-from tests.recovery.backup.saving import commit, fill_segment, rebuilt, save, transfers
+from tests.recovery.backup.saving import commit, fill_segment, history, rebuilt, save, transfers
 
 pytestmark = pytest.mark.usefixtures("without_fsync")
 
@@ -61,6 +62,27 @@ def test_a_lazy_restore_from_a_snapshot_without_summaries_fetches_all_history_an
     save_one_segment(node, has_summaries=False)
     said = check_restore(node, tmp_path, "v", is_lazy=True, lacks_history=False)
     assert "All history must be fetched" in said
+
+
+def test_two_rebuilds_give_the_same_index_files_if_the_caller_seeds_their_disks(node, tmp_path):
+    """The simulator gives these files to its nodes, and must be able to repeat a run."""
+
+    class SeededDisk(RealDisk):
+        def random_u32(self):
+            return 7
+
+    def index_files():
+        recipe = history(node).recipe(node.raft.last_index)
+        with rebuild_ledger(node.backups, recipe, tmp_path, SIZES, replace(PARTS, scratch_disk=SeededDisk)) as state:
+            disk = state.replica.disk
+            return {name: read_whole(disk, f"{DERIVED_FOLDER}/{name}") for name in disk.list(DERIVED_FOLDER)}
+
+    save_one_segment(node, has_summaries=False)
+
+    first = index_files()
+
+    assert first
+    assert index_files() == first
 
 
 @table(

@@ -410,6 +410,44 @@ def test_a_fork_inside_the_log_is_reported_until_a_snapshot_leads_past_it(node):
     assert_restorable(node, shipper)
 
 
+# ---- before a stop
+
+
+@table(
+    "timeout_s, waited_s",
+    {"a short timeout": (1, 1), "a long timeout": (60, LASTING_S)},
+)
+def test_a_stop_gives_up_on_a_failing_target_at_its_timeout_or_once_the_failure_has_lasted(node, timeout_s, waited_s):
+    node.before[PUT_BLOCK] = unavailable
+    shipper = start(node)
+
+    stopping = node.loop.create_task(shipper.try_ship_all(timeout_s))
+
+    node.run_s(waited_s - 0.1)
+    assert not stopping.done()
+    node.run_s(0.5)
+    assert stopping.done()
+    assert stopping.result() is False
+
+
+@table(
+    "shipped, is_complete",
+    {
+        "less than this node has applied": case(3, is_complete=False),
+        "as much": case(4, is_complete=True),
+        "more": case(5, is_complete=True),
+    },
+)
+def test_a_stop_need_not_ship_what_another_node_has_shipped(node, shipped, is_complete):
+    node.pay(2)
+    node.pay(is_applied=False)
+    node.ship(1, shipped)
+    node.before["put"] = unavailable
+    shipper = start(node)
+
+    assert node.result_of(shipper.try_ship_all(1)) is is_complete
+
+
 # ---- what counts as backed up
 
 

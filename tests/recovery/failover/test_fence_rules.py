@@ -39,12 +39,14 @@ class FencedNode:
         # The lease that each poll has recorded, or None if it only read the successor.
         self.polls = []
         self.closed_for = set()
+        # The threads that have not been told to end.
+        self.threads = set()
 
     def start(self, lease_s):
         self.schedule.enter(self.loop)
         host = ThreadHost(self.schedule, random.Random(0), self.loop, pytest.fail)
         environment = BackupEnvironment(
-            threads=lambda _loop: SimSteps(host, lambda: self.step_s),
+            threads=lambda _loop: self.start_thread(host),
             lease_clock=lambda: LeaseClock(self.boot_ns, self.boot_ns),
         )
         self.target = BackupTarget(self, "test", SimpleNamespace(lease_s=lease_s), environment)
@@ -52,6 +54,12 @@ class FencedNode:
         fence = fence_for(self.target, self.shipper, self.tail)
         self.loop.deliver(fence.start, self.closed_for.add)
         return fence
+
+    def start_thread(self, host):
+        thread = SimSteps(host, lambda: self.step_s)
+        thread.leave = lambda: self.threads.discard(thread)
+        self.threads.add(thread)
+        return thread
 
     def boot_ns(self):
         return int((self.loop.time() + self.suspended_s) * 1e9)
@@ -236,6 +244,16 @@ def test_a_new_term_records_its_lease_at_once_and_a_stopped_fence_polls_no_more(
 
     assert node.polls == [lease_s] * 2
     assert node.target.round_trip_s > 0
+
+
+@each_mode
+def test_a_stopped_fence_leaves_no_thread_behind(node, lease_s):
+    fence = node.start(lease_s)
+    assert node.threads
+
+    node.result_of(fence.stop())
+
+    assert node.threads == set()
 
 
 @pytest.mark.parametrize(("states", "successor", "error"), [(1, 0, None), (0, 0, "no snapshot"), (1, 7, "taken over")])
