@@ -7,11 +7,12 @@ from types import SimpleNamespace
 import pytest
 
 from raftpay import AccountsQuery, AsyncClient, ClientError, Rejected, Transfer
+from raftpay.core.ledger.slices import PageWait
 from raftpay.core.storage.background import StepThread
 from raftpay.recovery.backup.worker import StoreWorker
 from raftpay.recovery.failover.standby import StandbyFollower
 from raftpay.server.load.payment_priority import PaymentPriority
-from raftpay.server.load.query_scheduler import QueryScheduler
+from raftpay.server.load.query_scheduler import PendingQuery, QueryScheduler
 from raftpay.server.process import _stop_at_once
 from raftpay.server.rpc.rpc_calls import RpcCall
 from tests.harness.waiting import until
@@ -43,6 +44,28 @@ async def test_no_query_is_answered_after_one_has_run_out_of_memory(error, stops
 
     assert failing.is_refused
     assert (node.failure.done(), following.is_refused) == (stops, stops)
+
+
+@pytest.mark.parametrize(("error", "stops"), [(MemoryError, True), (KeyError, False)])
+def test_no_query_is_answered_after_a_rehearsal_has_run_out_of_memory(node, error, stops):
+    raft = RunningNode()
+    queries = QueryScheduler("n1", raft, lambda _, then: then(), PaymentPriority(int))
+    connection = Collected()
+    waiting, rehearsed = RpcCall(connection, 1), RpcCall(connection, 2)
+
+    def fail():
+        raise error
+
+    def answer(call):
+        yield PageWait(iter(()), has_room=True)
+        call.answer("a balance")
+
+    queries.add(waiting, answer(waiting))
+    queries.enqueue(PendingQuery(rehearsed, answer(rehearsed), rehearse=fail))
+    node.run_s(1)
+
+    assert len(connection.responses) == 2
+    assert (raft.failure.done(), waiting.is_refused, rehearsed.is_refused) == (stops, stops, stops)
 
 
 async def test_a_large_query_stops_one_node_and_is_not_taken_to_the_others(run_cluster, monkeypatch):

@@ -3,8 +3,10 @@
 import asyncio
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 
 import pytest
+from msgspec import structs
 
 from raftpay.config import BackupConfig, StandbyConfig
 from raftpay.core.storage.marker_files import save_restore_point, save_standby_source
@@ -12,6 +14,8 @@ from raftpay.model import Access, AuditEvent, Transfer
 from raftpay.model.protocol.relays import RelayProgress, RelayReport
 from raftpay.server.node import Node, NodeParts, standby_config
 from raftpay.server.rpc.callers import known_client
+from raftpay.server.watch.monitoring import status_metrics
+from raftpay.support.indicators import CatchUpInfo
 from tests.core.replica.sole_voter import SoleVoter
 from tests.harness.lone_node import CLUSTER, RIVAL, URL
 from tests.harness.tables import nothing, table
@@ -116,3 +120,24 @@ def test_the_status_shows_a_limited_caller_nothing_of_the_others(node):
     assert full["pause"]["reason"] == "a secret"
     for request in (("members",), ("indicators", 0)):
         whole.ask(*request, by=callers[0]).assert_is("ok")
+
+
+CATCH_UP = partial(CatchUpInfo, step="fetch", source="n2", elapsed_s=1.0, left_entries=5, left_bytes=700)
+
+
+@table(
+    "catch_up, left",
+    {
+        "no catch-up": (None, [[0], [0], []]),
+        "no estimate yet": (CATCH_UP(), [[5], [700], []]),
+        "an estimate": (CATCH_UP(left_s=2.5), [[5], [700], [2.5]]),
+        "the step is at its end": (CATCH_UP(left_s=0.0), [[5], [700], [0]]),
+    },
+)
+def test_the_metrics_show_what_is_left_of_a_catch_up_and_its_time_only_if_that_is_known(node, catch_up, left):
+    status = structs.replace(WholeNode(node).service.reporter.status(), catch_up=catch_up)
+
+    families = status_metrics(status, is_ready=False)
+
+    values = {family.name: [sample.value for sample in family.samples] for family in families}
+    assert [values[f"raftpay_catch_up_left_{unit}"] for unit in ("entries", "bytes", "seconds")] == left

@@ -18,6 +18,7 @@ from raftpay.admin.certificates import make_node_certificate
 from raftpay.admin.cluster_files import make_cluster
 from raftpay.admin.probe import NamedNode, wait_for
 from raftpay.config import ClusterConfig, load
+from raftpay.core.storage.directory import DataDirectory, DirectorySwap
 from raftpay.local.ports import free_ports
 from raftpay.support.addresses import split_address
 from raftpay_cli.root import root
@@ -95,6 +96,26 @@ def test_signals_of_reloads_and_log_rotation_do_not_end_a_node(config: ClusterCo
             process.send_signal(number)
 
         assert process.wait(60) == 0
+
+
+def test_a_start_puts_the_data_of_a_rejoin_in_place_and_keeps_the_old(config: ClusterConfig) -> None:
+    data = config.node("n1").data
+    swap = DirectorySwap(data)
+
+    def fill(folder: Path, text: str) -> None:
+        DataDirectory.open(folder, cluster_id=config.cluster_id, node_name="n1").close()
+        (folder / "note").write_text(text)
+
+    fill(data, "old")
+    fill(swap.begin(), "new")
+    swap.complete(7)
+    swap.decide()
+
+    with started(config, "n1", log=subprocess.DEVNULL):
+        wait_alive(config)
+
+    assert (data / "note").read_text() == "new"
+    assert (swap.aside / "note").read_text() == "old"
 
 
 def test_idle_clients_leave_a_node_the_files_that_it_needs(config: ClusterConfig) -> None:

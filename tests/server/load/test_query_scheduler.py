@@ -72,6 +72,27 @@ async def test_a_balance_that_waits_for_the_disk_holds_up_no_other():
     assert (len(gateway.responses), queries.count, queries.has_work_of(gateway)) == (3, 0, False)
 
 
+def test_a_balance_passes_one_that_waits_for_the_disk_however_many_have_waited_before(node):
+    jobs = []
+    queries = QueryScheduler("n1", RunningNode(), lambda job, then: jobs.append(then), PaymentPriority(int))
+    gateway = Collected()
+
+    def answer(call, *, is_cold):
+        if is_cold:
+            yield from as_disk_job(int)
+        call.answer(None)
+
+    for _ in range(100):
+        cold, warm = RpcCall(gateway, 0), RpcCall(gateway, 1)
+        for call in (cold, warm):
+            queries.enqueue(PendingQuery(call, answer(call, is_cold=call is cold), is_balance=True))
+        node.run_s(0.01)
+        jobs.pop()()
+        node.run_s(0.01)
+
+    assert [message.message_id for message in gateway.messages()] == [1, 0] * 100
+
+
 async def test_a_query_that_waits_for_the_disk_holds_up_only_its_own_connection() -> None:
     jobs = []
     queries = QueryScheduler("n1", RunningNode(), lambda job, then: jobs.append((job, then)), PaymentPriority(int))

@@ -65,6 +65,15 @@ def test_small_requests_are_taken_as_far_as_they_fit(queue: WriteQueue) -> None:
     assert small_taken(queue, 1200) == [(connections[0], 0), (connections[1], 0)]
 
 
+@pytest.mark.parametrize("take", [WriteQueue.take_batch, WriteQueue.take_small])
+@pytest.mark.parametrize(("size_bytes_max", "count"), [(1999, 1), (2000, 2), (2999, 2)])
+def test_a_command_is_filled_up_to_its_last_byte_and_no_further(queue, take, size_bytes_max, count):
+    for _ in range(3):
+        put(queue, Collected(), 10)
+
+    assert len(take(queue, FULL, size_bytes_max)) == count
+
+
 def test_the_requests_of_one_connection_keep_their_order(queue: WriteQueue) -> None:
     one, other = Collected(), Collected()
     for number, items in enumerate((5000, 1, 5000, 2, 3000)):

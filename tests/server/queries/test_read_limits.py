@@ -8,6 +8,7 @@ from raftpay.core.ledger.slices import as_disk_job
 from raftpay.errors import NotLeaderError
 from raftpay.server.load.payment_priority import COSTLY_S, SLICE_S
 from raftpay.server.load.query_scheduler import HEAVY_MAX, SHORT_BYTES_MAX, PendingQuery
+from tests.harness.tables import case, table
 from tests.server.fake_connections import GREEDY, MODEST, Collected
 from tests.server.lone_service import CONFIG, LoneService, Sent
 
@@ -85,6 +86,28 @@ def test_reads_that_have_ended_leave_all_the_room(node, count, error):
 
     assert not any(call.is_open for call in calls)
     assert len(readers.flood(2 * WAITING_MAX)) == WAITING_MAX
+
+
+@table(
+    "before, sent_several, waits",
+    {
+        "a lone reader": case(before=1, sent_several=False, waits=False),
+        "a reader that has sent several requests": case(before=1, sent_several=True, waits=True),
+        "two readers": case(before=2, sent_several=False, waits=True),
+    },
+)
+def test_only_a_lone_reader_does_not_wait_for_others_to_join_its_round(node, before, sent_several, waits):
+    readers = Readers(node)
+    readers.flood(before)
+    node.run_s(1)
+    connection = Collected()
+    connection.sent_several = sent_several
+
+    call = readers.read(connection)
+
+    assert readers.reads.round_count == (1 if waits else 2)
+    node.run_s(1)
+    call.assert_is("ok")
 
 
 def test_callers_take_turns_once_a_round_has_used_up_a_slice(node):

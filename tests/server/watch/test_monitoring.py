@@ -3,6 +3,7 @@
 import asyncio
 import socket
 from contextlib import ExitStack, closing, suppress
+from types import SimpleNamespace
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -10,8 +11,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from raftpay.local.ports import free_ports
 from raftpay.model import Transfer
 from raftpay.server.watch import monitoring
-from raftpay.server.watch.monitoring import HealthPort
-from raftpay.support.indicators import INDICATORS, PEER_INDICATORS
+from raftpay.server.watch.monitoring import HealthPort, Metrics
+from raftpay.support.indicators import INDICATORS, PEER_INDICATORS, Sample
 from tests.docs.manual import ROOT
 from tests.harness.timers import also_with_real_timers
 from tests.harness.waiting import until
@@ -116,3 +117,21 @@ async def test_a_node_runs_on_if_its_port_is_taken(run_cluster, caplog) -> None:
             await until(lambda: "free the port" in caplog.text)
 
             assert (await (await cluster.client(node)).call("status"))["name"] == "n1"
+
+
+def test_a_counter_adds_up_its_own_indicator_and_a_gauge_shows_the_last_sample():
+    no_timing = SimpleNamespace(last=[])
+    health = SimpleNamespace(fsyncs=no_timing, commits=no_timing, loop_delays=no_timing)
+    metrics = Metrics({})
+    metrics.add(Sample(time_s=1, term=3, commits=1, events=10, declined={"exceeds_credits": 100}), health)
+    metrics.add(Sample(time_s=2, term=4, commits=2, events=20, declined={"exceeds_credits": 200}), health)
+
+    families = text_string_to_metric_families(metrics.render().decode())
+
+    values = {(sample.name, *sample.labels.values()): sample.value for family in families for sample in family.samples}
+    assert {series: value for series, value in values.items() if value and series[0].endswith("_total")} == {
+        ("raftpay_commits_total",): 3,
+        ("raftpay_events_total",): 30,
+        ("raftpay_declined_total", "exceeds_credits"): 300,
+    }
+    assert values["raftpay_term",] == 4

@@ -1,4 +1,4 @@
-"""What the quotas, the history gate and the reading ahead do with a write."""
+"""What the quotas, the scope check, the history gate and the reading ahead do with a write."""
 
 from dataclasses import replace
 from functools import partial
@@ -9,10 +9,19 @@ from msgspec import msgpack, structs
 from raftpay.config import KIB
 from raftpay.core.ledger.ledger import Ledger
 from raftpay.errors import HistoryMissingError
-from raftpay.model import Account, CreateTransfers, Transaction, Transfer
+from raftpay.model import (
+    Access,
+    Account,
+    Condition,
+    CreateAccounts,
+    CreateTransactions,
+    CreateTransfers,
+    Transaction,
+    Transfer,
+)
 from raftpay.model import TransferFlag as Flag
 from raftpay.model.internal_accounts import FILES_ACCOUNT
-from raftpay.server.writes.requests import check_create_transfers
+from raftpay.server.writes.requests import check_create_transactions, check_create_transfers
 from raftpay.server.writes.scope_check import write_violation
 from tests.harness.lone_node import OWN, lose_history
 from tests.harness.tables import case, table
@@ -20,6 +29,7 @@ from tests.server.lone_service import CONFIG, LoneService
 
 hold = partial(Transfer, debit_account="bank", credit_account="ann", amount=1, flags=Flag.PENDING)
 PAYMENT = Transfer("z", "bank", "ann", 1)
+SHOP = Access("shop", "payer", b"1", "shop:")
 
 
 def accounts(*ids):
@@ -165,6 +175,51 @@ def test_the_scope_check_of_a_large_write_lets_payments_pass_between_its_steps(n
     small = check_create_transfers(msgpack.encode([PAYMENT]))
 
     assert steps(structs.replace(small, size_bytes=size_kib * KIB)) - steps(small) == pause_count
+
+
+def test_the_scope_check_of_a_large_write_lets_payments_pass_between_its_reversals(node):
+    def added_pauses(count):
+        small = check_create_transactions(msgpack.encode([Transaction(f"r{n}", reverses="x") for n in range(count)]))
+        requests = (small, structs.replace(small, size_bytes=65 * KIB))
+        few, many = (len(list(write_violation(node.ledger, one, "shop", "bank", set()))) for one in requests)
+        return many - few
+
+    assert added_pauses(11) - added_pauses(1) == 10
+
+
+@table(
+    "payee, outcome",
+    {
+        "the caller was paid": ("shop:till", "forbidden: pay 'loan' without PENDING or conditions"),
+        "the caller may not see it, so the ledger answers": ("ann", "ok"),
+    },
+)
+def test_the_refusal_of_a_reversal_names_no_account_of_a_hidden_leg(node, payee, outcome):
+    service = LoneService(node)
+    shop = service.grant(SHOP)
+    node.apply(CreateTransactions([Transaction("x", [Transfer("", "loan", payee, 5)])]))
+    reversal = Transaction("back", conditions=[Condition("shop:till", 0)], reverses="x")
+
+    service.ask("create_transactions", [reversal], by=shop).assert_is(outcome)
+
+    assert [record is not None for record in node.ledger.lookup_transactions(["x", "back"])] == [True, False]
+
+
+@table(
+    "amount, flags, outcome",
+    {
+        "nothing": (0, 0, "ok"),
+        "an amount": (1, 0, "forbidden: 'shop:mint' has no overdraft limit"),
+        "an amount that the ledger works out": (None, Flag.TAKE_REST, "forbidden: 'shop:mint' has no overdraft limit"),
+    },
+)
+def test_a_limited_caller_takes_no_money_from_an_account_without_an_overdraft_limit(node, amount, flags, outcome):
+    service = LoneService(node)
+    shop = service.grant(SHOP)
+    node.apply(CreateAccounts([Account("shop:mint", "EUR")]))
+    legs = [Transfer("", "shop:till", "shop:mint", 5), Transfer("", "shop:mint", "ann", amount, flags=flags)]
+
+    service.ask("create_transactions", [Transaction("x", legs)], by=shop).assert_is(outcome)
 
 
 @pytest.fixture
