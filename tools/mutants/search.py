@@ -24,7 +24,9 @@ class Search:
     def __init__(self, pool: Sequence[Mutant], tier: str, tests: Sequence[pytest.Item], path: Path) -> None:
         self._pool = pool
         self._tier = tier
-        self._collected = tests
+        # A group is halved with the test that failed it. The mutated packages' own tests fail far sooner than a drill.
+        packages = {Path(mutant.file).parts[1] for mutant in pool}
+        self._collected = sorted(tests, key=lambda test: packages.isdisjoint(Path(test.nodeid).parts[1:2]))
         self._path = path
         self._results = Results.load(path)
         self._saved_s = time.monotonic()
