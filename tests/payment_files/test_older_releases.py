@@ -113,6 +113,21 @@ def test_what_0_13_0_has_paid_in_an_order_of_this_release_is_not_paid_again(offi
     assert office.has("ann", "bob", "poor") == [2, 2, 1]
 
 
+def test_the_claim_of_one_payment_does_not_cover_an_equal_one_that_0_13_0_has_made(office, pay_then):
+    def rents(second_date, *more, message_id="M1"):
+        dates = ("2026-01-05", second_date)
+        payments = (
+            Payment("rent", "ann", "1.00", debtor="firm", date=date, text=str(n)) for n, date in enumerate(dates)
+        )
+        return pain001(*payments, *more, message_id=message_id).decode()
+
+    office.pay(rents("2999-01-01"))
+    pay_then(V0_13, rents("2026-02-05"), paid_count=2)
+
+    assert office.pay(rents("2026-02-05", Payment("rent", "bob", debtor="firm"), message_id="M2")) == 2
+    assert office.has("ann", "bob") == [2, 0]
+
+
 def test_a_line_that_0_13_0_has_paid_under_an_error_is_not_simply_to_be_repaired(office, pay_then):
     pay_then(V0_13, f"id,{HEADER}#N/A,{LINES[0]}p2,{LINES[1]}")
 

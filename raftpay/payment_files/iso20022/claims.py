@@ -11,14 +11,15 @@ message must keep its ids if it is sent again with another date, or through a ga
 import asyncio
 from collections.abc import Iterator, Sequence
 from datetime import UTC, date, datetime
+from itertools import compress
 from typing import Final
 
 from msgspec.structs import replace
 
 from raftpay.client import AsyncClient
-from raftpay.model import TIME_MAX, Transfer, TransferFlag, TransferQuery
+from raftpay.model import TIME_MAX, Transfer, TransferFlag, TransferQuery, TransferRecord
 from raftpay.model.file_records import is_same_payment
-from raftpay.payment_files.iso20022.message import ID_PREFIX, IsoMessage, claim_id, claim_key
+from raftpay.payment_files.iso20022.message import ID_PREFIX, IsoMessage, claim_id, claim_key, occurrence_key
 from raftpay.payment_files.iso20022.values import END_TO_END_ID
 from raftpay.payment_files.iso20022.xml_parser import MessageError
 from raftpay.payment_files.register import DAY_NS, moment, register_record
@@ -42,21 +43,21 @@ def with_claims(payments: Sequence[Transfer]) -> Iterator[Transfer]:
 async def check_not_paid_without_claims(client: AsyncClient, message: IsoMessage, deadline_s: float | None) -> None:
     """Raise MessageError if the message is new, and a release up to 0.13.0 has made one of its sample payments."""
 
-    async def find_messages(payment: Transfer, day: str) -> list[str]:
+    async def find_equal(payment: Transfer, day: str) -> list[str]:
         # No time zone reaches a date more than a day before UTC does.
         earliest_ns = int(datetime.fromisoformat(day).replace(tzinfo=UTC).timestamp()) * 10**9 - DAY_NS
         metadata = {END_TO_END_ID: (payment.metadata or {})[END_TO_END_ID]}
         query = TransferQuery(metadata=metadata, time_from=min(max(earliest_ns, 0), TIME_MAX))
         page = await client.query_transfers(query, read="linearizable", deadline_s=deadline_s)
-        equal = [paid.id for paid in page.items if paid.id.startswith(ID_PREFIX) and is_same_payment(paid, payment)]
-        return [payment_id.rpartition(":")[0] for payment_id in equal]
+        return [paid.id for paid in page.items if paid.id.startswith(ID_PREFIX) and is_same_payment(paid, payment)]
 
-    matches = await asyncio.gather(*(find_messages(*sample) for sample in message.samples))
-    if not any(matches):
+    matches = await asyncio.gather(*(find_equal(*sample) for sample in message.samples))
+    record_ids = {paid_id: paid_id.rpartition(":")[0] for paid_ids in matches for paid_id in paid_ids}
+    if not record_ids:
         return
     ids = [
         message.record_ids[0],
-        *{record_id + suffix for record_ids in matches for record_id in record_ids for suffix in ("", DONE)},
+        *{record_id + suffix for record_id in record_ids.values() for suffix in ("", DONE)},
         *(payment.target_id for payment, _ in message.samples),
     ]
     records = dict(
@@ -64,20 +65,20 @@ async def check_not_paid_without_claims(client: AsyncClient, message: IsoMessage
     )
     if records[message.record_ids[0]]:
         return
-    for (payment, day), record_ids in zip(message.samples, matches, strict=True):
-        claimants = None
-        for record_id in record_ids:
-            record, done = records[record_id], records[record_id + DONE]
+    for (payment, day), paid_ids in zip(message.samples, matches, strict=True):
+        claimed_ids = None
+        for paid_id in paid_ids:
+            record, done = records[record_ids[paid_id]], records[record_ids[paid_id] + DONE]
             # Only a finished message has a recorded date, which is the latest of its payments.
             if record is None or (done and day > done.metadata.get(DAY, day)):
                 continue
             if HAS_CLAIMS in record.metadata:
                 if records[payment.target_id]:
                     continue
-                # That message's payment has another claim, such as for another date, or none because 0.13.0 made it.
-                if claimants is None:
-                    claimants = await _find_claimants(client, payment, day, deadline_s)
-                if record_id in claimants:
+                # The earlier payment has another claim, such as for another date, or none because 0.13.0 made it.
+                if claimed_ids is None:
+                    claimed_ids = await _find_claimed(client, payment, day, len(paid_ids), deadline_s)
+                if paid_id in claimed_ids:
                     continue
             raise MessageError(
                 "DU01",
@@ -87,15 +88,23 @@ async def check_not_paid_without_claims(client: AsyncClient, message: IsoMessage
             )
 
 
-async def _find_claimants(client: AsyncClient, payment: Transfer, day: str, deadline_s: float | None) -> set[str]:
-    """Return the record ids of the messages that have claimed an equal payment for any date near `day`.
+async def _find_claimed(
+    client: AsyncClient, payment: Transfer, day: str, equal_count: int, deadline_s: float | None
+) -> set[str]:
+    """Return the ids of the equal payments that have a claim for a date near `day`.
 
     The claims are looked up by id, because a limited token cannot search for them by their reference.
     """
+
+    async def look_up(keys: list[str]) -> list[TransferRecord | None]:
+        ids = [claim_id(payment, key) for key in keys]
+        return await client.lookup_transfers(ids, read="linearizable", deadline_s=deadline_s)
+
     own = date.fromisoformat(day).toordinal()
     ordinals = range(max(own - _NEAR_DAYS, 1), min(own + _NEAR_DAYS, date.max.toordinal()) + 1)
-    days = [date.fromordinal(ordinal).isoformat() for ordinal in ordinals]
     end_to_end_id = (payment.metadata or {})[END_TO_END_ID]
-    ids = [claim_id(payment, claim_key(payment, end_to_end_id, other_day)) for other_day in days]
-    claims = await client.lookup_transfers(ids, read="linearizable", deadline_s=deadline_s)
-    return {claim.reference.rpartition(":")[0] for claim in claims if claim}
+    keys = {ordinal: claim_key(payment, end_to_end_id, date.fromordinal(ordinal).isoformat()) for ordinal in ordinals}
+    firsts = await look_up([*keys.values()])
+    used_keys = {keys[own], *compress(keys.values(), firsts)}
+    others = await look_up([occurrence_key(key, number + 2) for key in used_keys for number in range(equal_count)])
+    return {claim.reference for claim in (*firsts, *others) if claim}

@@ -121,6 +121,11 @@ def claim_key(payment: Transfer, end_to_end_id: str, day: str) -> str:
     return digest(f"{payment.credit_account}\0{end_to_end_id}\0{payment.amount}\0{payment.currency}\0{day}\0{text}")
 
 
+def occurrence_key(key: str, occurrence: int) -> str:
+    """Return the key of the first, second or a later one of a message's equal payments."""
+    return key if occurrence == 1 else digest(f"{key} {occurrence}")
+
+
 def claim_id(payment: Transfer, key: str) -> str:
     """Return the id of the payment's claim with this key."""
     # Nodes reserve ids of this form for the account's owner. The eight digits make a collision less likely.
@@ -314,8 +319,7 @@ class IsoMessage:
         if end_to_end_id in (values.NOT_PROVIDED, self._first_end_to_end_id):
             # Equal payments of one message are all meant, so each gets a claim of its own.
             self._occurrences[payment.debit_account + key] += 1
-            if (occurrence := self._occurrences[payment.debit_account + key]) > 1:
-                key = digest(f"{key} {occurrence}")
+            key = occurrence_key(key, self._occurrences[payment.debit_account + key])
         self.claim_sum += int(key, 16)
         return claim_id(payment, key)
 

@@ -208,6 +208,9 @@ def test_payments_without_ids_of_their_own_are_paid_as_often_as_one_order_has_th
 
     assert office.post(pain001(*payments[:2]))[0].status == "ACSC"
     assert statuses(office.post(pain001(*payments, message_id="M2"))[0].xml)[1:] == ["RJCT DUPL", "RJCT DUPL", "ACSC"]
+    longer = pain001(*payments, office.payment(shared_id, text="rent"), message_id="M3")
+    assert statuses(office.post(longer)[0].xml)[1:] == ["RJCT DUPL"] * 3 + ["ACSC"]
+    assert office.post(pain001(office.payment(shared_id, date="2026-01-04"), message_id="M4"))[0].status == "ACSC"
 
 
 def test_a_payment_keeps_its_status_if_its_unfinished_order_comes_with_other_dates(office):
