@@ -17,6 +17,7 @@ from raftpay.core.history import chain
 from raftpay.core.history.archive import Archive
 from raftpay.core.history.columns import genesis, segment_of, tables_of
 from raftpay.core.history.groups import GroupFiles
+from raftpay.core.history.other_copies import adopt_other_copies
 from raftpay.core.history.parquet.store import ExpectedRows
 from raftpay.core.history.queries import SealedFiles
 from raftpay.core.history.verification import check_derived
@@ -25,7 +26,7 @@ from raftpay.core.ledger.sealed_history import SegmentRows
 from raftpay.core.ledger.slices import run_slices
 from raftpay.core.storage.atomic_files import read_whole
 from raftpay.core.storage.disk import RealDisk
-from raftpay.core.storage.snapshots import expand_file_lists
+from raftpay.core.storage.snapshots import expand_file_lists, other_copy_name
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.model.results import NO_REFUSAL, Refusal
 from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
@@ -428,3 +429,16 @@ def test_a_flipped_format_version_is_damage_and_no_newer_release(bit: int) -> No
 
     with pytest.raises(CorruptionError, match=r"^archive/00000000-"):
         opened(disk, STORE)
+
+
+def test_other_copies_are_adopted_one_segment_in_each_step() -> None:
+    disk = SimDisk()
+    archive = sealed(disk, segments(1, 5, 5))
+    first, second = (header.files[0].name for header in archive.sealed.headers)
+    for name in (first, second):
+        disk.rename(name, other_copy_name(name))
+    adopted: set[str] = set()
+
+    steps = adopt_other_copies(disk, PLAIN, [first, second], adopted)
+
+    assert [set(adopted) for _ in steps] == [{first}, {first, second}]

@@ -1,3 +1,4 @@
+import gc
 import platform
 import subprocess
 import sys
@@ -5,6 +6,12 @@ import sys
 import pytest
 
 from raftpay.core.history import memory
+from raftpay.core.history.chain import lookup_of
+from raftpay.core.history.parquet.store import ParquetStore
+from raftpay.core.ledger.sealed_history import SegmentRows
+from raftpay_lab.sim.world.disk import SimDisk
+from tests.core.history.archives import opened, segments
+from tests.core.history.histories import run
 from tests.docs.manual import ROOT
 from tests.server.sealed_history import LedgerFixture
 
@@ -35,6 +42,44 @@ def test_memory_is_returned_once_a_large_segment_is_sealed(monkeypatch, texts_by
 
     assert node.archive.segments == 1
     assert sealed_at_trim == trims
+
+
+def test_the_rows_of_a_large_segment_are_freed_before_memory_is_returned(monkeypatch):
+    def rows_in_memory():
+        return [rows for rows in gc.get_objects() if type(rows) is SegmentRows]
+
+    node = LedgerFixture()
+    rows_of_other_tests = rows_in_memory()
+    counts_at_trim = []
+    monkeypatch.setattr("raftpay.core.replica.sealer.TEXTS_BYTES_MAX", -1)
+    monkeypatch.setattr(memory, "_malloc_trim", lambda _: counts_at_trim.append(len(rows_in_memory())))
+
+    node.pay(25)
+
+    assert counts_at_trim == [len(rows_of_other_tests)]
+
+
+class WatchedStore(ParquetStore):
+    is_resting = None
+
+    def decode(self, name, data, rows):
+        self.is_resting = False
+        return super().decode(name, data, rows)
+
+    def rest(self):
+        self.is_resting = True
+        super().rest()
+
+
+def test_an_archive_that_reads_a_segment_to_open_lets_its_store_rest_afterwards():
+    disk, store = SimDisk(), WatchedStore()
+    archive = opened(disk, ParquetStore())
+    run(archive.seal(segments(1, 5)[0]))
+    disk.remove(lookup_of(archive.files[0].name))
+
+    opened(disk, store)
+
+    assert store.is_resting
 
 
 @pytest.mark.medium

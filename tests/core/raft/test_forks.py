@@ -200,6 +200,21 @@ def test_a_forked_node_keeps_its_log_from_a_leader_that_is_too_far_ahead_to_comp
     assert lab.members["n1"].engine.log.outline().starts == kept.starts
 
 
+def test_a_node_that_knows_of_a_fork_still_takes_a_snapshot_from_its_own_side(clock):
+    lab = fork_beside_an_empty_node(clock, later_count=1)
+    lab.run_s(2.0)
+    last_index = lab.members["n4"].journal.last_index
+    lab.kill("n4")
+    pay(lab, b"more", 60)
+    assert lab.members["n3"].journal.first_index > last_index + 1
+
+    start(lab, "n4")
+    lab.run_s(1.0)
+
+    assert forks(lab)["n4"] == ["n1"]
+    assert lab.members["n4"].applied == lab.members["n3"].applied
+
+
 def test_a_node_that_is_too_far_behind_to_compare_catches_up_once_the_fork_is_over(clock, monkeypatch):
     lab = fork_beside_an_empty_node(clock, later_count=1)
     lab.run_s(2.0)

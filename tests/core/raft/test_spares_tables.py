@@ -49,6 +49,17 @@ def test_when_a_silent_voter_is_replaced(clock, silent_s, lagging_until_s, outlo
     assert (decision is not None) == (outlook is None)
 
 
+def test_a_replacement_is_dated_by_the_clusters_time_although_the_leaders_clock_is_wrong(clock):
+    leader = leader_with_spare(clock)
+    clocks = leader.cross_checks.clocks
+    agreed_ns = clocks.wall_ns() + 365 * 86_400 * 10**9
+    clocks.adopt_time(agreed_ns)
+
+    decision = watch(leader, {"n3": AFTER_S})
+
+    assert agreed_ns <= decision["n3"].replaced.time_ns <= clocks.agreed_ns
+
+
 @pytest.mark.parametrize(
     ("event", "outlook"),
     [

@@ -341,6 +341,23 @@ def test_a_pass_goes_on_where_the_last_one_was_interrupted_and_misses_nothing(no
     assert read_scrub_position(node.disk) == 0
 
 
+def test_a_repair_that_ends_while_the_history_is_checked_is_logged_before_the_pass_ends(node, scrubber, caplog):
+    def open_file(name):
+        if name.endswith("-transfers.parquet"):
+            seen.append(caplog.messages.count("scrub: repaired"))
+            node.raft.snapshots.is_wanted = False  # A new snapshot has replaced the damaged one.
+        return node.disk.open(name)
+
+    seen = []
+    seal_three_segments(node)
+    rot(node, node.snapshots.newest.name)
+    node.background.open = open_file
+
+    one_pass(node, scrubber)
+
+    assert seen == [0, 1, 1]
+
+
 def test_a_file_of_any_segment_is_repaired_each_time_that_a_reader_reports_it(node, scrubber):
     seal_three_segments(node)
     name = lookup_of(node.archive.files[-1].name)

@@ -324,6 +324,25 @@ def test_an_unreadable_end_is_not_taken_for_the_end_of_the_log() -> None:
     assert repair(disk, log) == Gap(9, range(4, 5))
 
 
+def test_a_header_that_was_written_to_the_wrong_file_is_ignored() -> None:
+    log = log_of([1] * 40 + [2] * 40 + [4] * 40)
+    disk = disk_with(log)
+    later_file = journal_files_of(disk)[1]
+    overwrite(disk, JOURNAL_FILE, 0, disk.files()[later_file][:FIRST])
+
+    assert (repair(disk, log), entries(disk)) == (None, log)
+
+
+def test_a_file_whose_records_are_all_garbled_is_not_taken_for_the_end_of_the_log() -> None:
+    log = log_of(TERMS)
+    disk = disk_with(log)
+    forget_hint(disk)
+    overwrite(disk, JOURNAL_FILE, FIRST, b"\xff" * (len(log) * RECORD))
+
+    assert repair(disk, []) is not None
+    assert (repair(disk, log), entries(disk)) == (None, log)
+
+
 def test_a_torn_tail_behind_the_damage_is_dropped() -> None:
     log = log_of(TERMS)
     disk = disk_with(log)

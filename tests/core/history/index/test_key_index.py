@@ -62,6 +62,21 @@ def ordinals(index_run, hashes, among=range(2**62), count=2**62, *, is_sifted=Tr
     return [ordinal for _, ordinal in search.in_run(index_run)]
 
 
+@pytest.mark.fast
+@pytest.mark.parametrize("kind", [KeyKind.TARGET, KeyKind.REFERENCE])
+def test_the_filter_of_an_only_run_spares_reading_its_pages_for_an_absent_key(kind):
+    disk, hasher = SimDisk(), KeyHasher(1)
+    head = written(disk, 0, [run_reader.fingerprint(b"present", hasher.keys[kind])])
+    index_run = reader(disk, "index/0", head)
+    index = SimpleNamespace(hasher=hasher, runs=[index_run])
+    # The damage shows which searches read the page of entries.
+    disk.flip_bit("index/0", 4096 * index_run.layout.levels[0][0])
+
+    assert KeySearch(index, kind, [b"absent"], range(10), 1).hits() == []
+    with pytest.raises(run_reader.DamagedIndexError):
+        KeySearch(index, kind, [b"present"], range(10), 1).hits()
+
+
 @pytest.mark.parametrize("sizes", [(0, 0), (1, 0, 340), (341, 341, 1), (5000, 3, 9000, 700), (60_000, 60_000)])
 def test_a_merged_run_leads_from_each_key_to_its_rows_in_order(sizes, monkeypatch):
     """Some keys fill many pages, and the steps of the merge end within them."""
