@@ -1,20 +1,23 @@
 """A whole node with a real replica, on a simulated clock, disk and bucket: what it connects, shows and stops."""
 
 import asyncio
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from msgspec import structs
 
 from raftpay.config import BackupConfig, StandbyConfig
 from raftpay.core.storage.marker_files import save_restore_point, save_standby_source
+from raftpay.local.ports import free_ports
 from raftpay.model import Access, AuditEvent, Transfer
 from raftpay.model.protocol.relays import RelayProgress, RelayReport
 from raftpay.server.node import Node, NodeParts, standby_config
 from raftpay.server.rpc.callers import known_client
-from raftpay.server.watch.monitoring import status_metrics
+from raftpay.server.watch.monitoring import REFRESH_INTERVAL_S, HealthPort, status_metrics
 from raftpay.support.indicators import CatchUpInfo
 from tests.core.replica.sole_voter import SoleVoter
 from tests.harness.lone_node import CLUSTER, RIVAL, URL
@@ -100,6 +103,23 @@ def test_a_node_ends_with_every_call_answered_and_nothing_running(node, listener
     assert calls[1].is_open is False
     assert listener.is_open is False
     assert asyncio.all_tasks(node.loop) == set()
+
+
+def test_a_closed_health_port_stops_reading_the_status_of_its_node(node):
+    whole = WholeNode(node)
+    whole.sampler = SimpleNamespace(on_sample=[])
+    reporter = whole.service.reporter
+    reporter.status = Mock(wraps=reporter.status)
+    with closing(HealthPort(whole, f"127.0.0.1:{free_ports(1)[0]}")) as port:
+        reporter.status.reset_mock()
+        node.run_s(2 * REFRESH_INTERVAL_S)
+        reporter.status.assert_called()
+    port.thread.join()
+    reporter.status.reset_mock()
+
+    node.run_s(2 * REFRESH_INTERVAL_S)
+
+    reporter.status.assert_not_called()
 
 
 def test_the_status_shows_a_limited_caller_nothing_of_the_others(node):

@@ -194,3 +194,32 @@ def test_a_node_loads_a_renewed_certificate_without_a_signal(tmp_path: Path) -> 
         make_node_certificate("pay", config.tls.folder, "n1", days=100)
 
         assert "days_left=99 " in read_until(process, "certificates read")
+
+
+NODE_WITH_A_BUG_AT_ITS_START = """
+import asyncio, signal, sys
+from pathlib import Path
+from raftpay.config import load
+from raftpay.server.node import Node
+from raftpay.server.process import run_node_process
+
+take_part = Node.take_part
+
+async def take_part_with_a_bug(node):
+    asyncio.get_running_loop().call_soon(divmod, 1, 0)
+    await asyncio.sleep(0)
+    await take_part(node)
+
+Node.take_part = take_part_with_a_bug
+# The signal ends a node that has missed the bug, with the exit code 0.
+run_node_process(load(Path(sys.argv[1])), "n1", on_start=lambda _: signal.raise_signal(signal.SIGTERM))
+"""
+
+
+def test_an_unhandled_error_during_the_start_stops_the_node(config: ClusterConfig) -> None:
+    command = [sys.executable, "-c", NODE_WITH_A_BUG_AT_ITS_START, str(config.path)]
+
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+
+    assert ended.returncode != 0
+    assert "node n1 stopped itself: ZeroDivisionError" in ended.stderr

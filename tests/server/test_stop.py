@@ -1,6 +1,7 @@
 """How nodes stop: in good order, over a failure, and by signals as processes."""
 
 import asyncio
+import logging
 import os
 import signal
 import socket
@@ -55,6 +56,21 @@ async def test_a_stopping_leader_finishes_what_it_accepted_and_hands_over(run_cl
         assert {node.raft.leader for node in followers} & {node.name for node in followers}
         next_leader = await cluster.leader()
         assert next_leader.replica.ledger.transfer_count == len(done)
+
+
+async def test_a_stopping_follower_logs_nothing_about_a_handover(
+    run_cluster: RunCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "raftpay")
+    async with run_cluster(UNHURRIED) as cluster:
+        follower = (await cluster.followers())[0]
+        caplog.clear()
+
+        await follower.stop()
+        del cluster.nodes[follower.name]
+
+        assert "stopped" in caplog.text
+        assert "leadership" not in caplog.text
 
 
 @pytest.mark.parametrize(("payments", "is_taken"), [(400, True), (3, False)], ids=["much", "little"])

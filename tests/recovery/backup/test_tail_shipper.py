@@ -1,5 +1,8 @@
 """With a synchronous backup, an entry is applied only once every possible successor will find it."""
 
+import asyncio
+import gc
+import weakref
 from types import SimpleNamespace
 
 import pytest
@@ -343,3 +346,17 @@ def test_a_failure_is_followed_by_a_pause_and_forgotten_only_with_the_next_relea
     node.pay(is_applied=False)
     assert ship(node, tail) == 6
     assert not tail.has_found_fork
+
+
+def test_a_finished_upload_does_not_stay_in_memory(node, tail, monkeypatch):
+    monkeypatch.setattr("raftpay_lab.sim.world.runtime.TASKS_KEPT", 0)
+    others = asyncio.all_tasks(node.loop)
+    tail.ship()
+    (upload,) = map(weakref.ref, asyncio.all_tasks(node.loop) - others)
+
+    node.run_s(0.3)
+    node.result_of(asyncio.sleep(0))  # A new task makes the simulated loop forget its finished ones.
+    gc.collect()
+
+    assert node.raft.applied_index == LAST_WAITING
+    assert upload() is None

@@ -116,6 +116,17 @@ def test_ways_to_name_mistakes(mistake_filter: MistakeFilter, expected: list[str
     assert compare(old, new, mistake_filter)[1] == expected
 
 
+def test_an_account_that_is_named_as_a_mistake_is_reported_as_neither_missing_nor_altered() -> None:
+    old, new = ledgers([UNRELATED])
+    opened = CreateAccounts([Account("wrong", "EUR"), Account("right", "EUR")])
+    old.apply(Command(100, [opened, Operate(OperatorAction.FREEZE, "ann"), Operate(OperatorAction.FREEZE, "ben")]))
+
+    summary, _ = compare(old, new, MistakeFilter(["wrong", "ann"]))
+
+    assert summary.missing_accounts.first == ["right"]
+    assert summary.altered_accounts.first == ["ben"]
+
+
 def test_a_mistyped_id_is_refused() -> None:
     old, new = ledgers([MISTAKE, UNRELATED])
 

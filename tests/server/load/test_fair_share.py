@@ -3,6 +3,7 @@
 import asyncio
 import threading
 import time
+from types import SimpleNamespace
 
 import pytest
 from msgspec.msgpack import encode
@@ -17,9 +18,10 @@ from raftpay.core.ledger.snapshot.window import WindowSizes
 from raftpay.core.replica.epochs import Epoch
 from raftpay.errors import Rejected, TooLargeError
 from raftpay.model import CreateTransfers, Transaction, Transfer, TransferFlag
+from raftpay.model.types import METADATA_BYTES_MAX
 from raftpay.server.load.payment_priority import PaymentPriority
 from raftpay.server.load.query_scheduler import HEAVY_MAX, QueryScheduler
-from raftpay.server.load.write_queue import QueuedWrite, WriteQueue, WriteThrottle
+from raftpay.server.load.write_queue import ALLOWANCE_BYTES, UNSEALED_BYTES_MAX, QueuedWrite, WriteQueue, WriteThrottle
 from raftpay.server.rpc.rpc_calls import RpcCall
 from raftpay.server.rpc.rpc_server import RpcServer
 from raftpay.server.writes.requests import PAIRS_AND_CONDITIONS_MAX, check_create_transactions, check_create_transfers
@@ -142,6 +144,28 @@ async def test_a_caller_rests_after_a_slow_command_only_if_others_write():
     pacing.ended([large], 0.6)
     assert pacing.held([large, small, write_of(MODEST, 20)]) == {large}
     await until(lambda: not pacing.held([large]))
+
+
+def test_a_caller_that_has_used_up_its_allowance_of_metadata_waits_for_the_next_second(node):
+    def write_with_metadata(caller):
+        transfers = [Transfer("t", "alice", "bob", 1, metadata=MOST)] * (ALLOWANCE_BYTES // METADATA_BYTES_MAX)
+        return QueuedWrite(RpcCall(Collected(caller), 0), check_create_transfers(encode(transfers)), queued_s=1.0)
+
+    # Sealing is behind in this ledger.
+    ledger = SimpleNamespace(
+        boundaries=[0, 1], unsealed_metadata_bytes=UNSEALED_BYTES_MAX + 1, count_open_metadata_bytes=int
+    )
+    throttle = WriteThrottle(ledger, PaymentPriority(int), small_items_max=10, memory_free_bytes=lambda: None)
+    throttle.ended([write_of(MODEST)], 0.001)
+    first, second, other = map(write_with_metadata, (GREEDY, GREEDY, MODEST))
+    assert not throttle.held([first])
+    ledger.unsealed_metadata_bytes += ALLOWANCE_BYTES
+    throttle.ended([first], 0.001)
+
+    node.run_s(0.9)
+    assert throttle.held([second, other]) == {second}
+    node.run_s(0.2)
+    assert not throttle.held([second, other])
 
 
 async def test_requests_that_may_store_much_wait_for_sealing_and_for_memory(run_cluster, monkeypatch):

@@ -18,6 +18,7 @@ from raftpay.model import (
     Transfer,
     TransferFlag,
 )
+from raftpay.server.load.payment_priority import PaymentPriority
 from raftpay.server.writes import write_replies
 from raftpay.server.writes.requests import check_create_transfers
 from tests.harness.tables import case, table
@@ -153,6 +154,17 @@ def test_a_request_at_both_limits_gets_its_records(service, monkeypatch):
     monkeypatch.setattr(write_replies, "SIZE_BYTES_MAX", check_create_transfers(msgpack.encode([pay("t")])).size_bytes)
 
     assert service.ask("create_transfers+echo", [pay("t")]).reply[-1][-1] == [["EUR"]]
+
+
+def test_the_lookup_of_many_new_accounts_can_give_the_loop_back_after_each(service, monkeypatch):
+    # Work takes no time on the simulated clock, so only a slice without any time ends early.
+    monkeypatch.setattr(PaymentPriority, "slice_s", 0)
+    accounts = [Account(f"a{number}", "EUR") for number in range(100)]
+
+    _, _, records = service.ask("create_accounts+echo", accounts).reply[-1]
+
+    assert len(records) == len(accounts)
+    assert service.reads._scheduler.interruption_count >= len(accounts) - 1
 
 
 def fail_to_read(*_):
