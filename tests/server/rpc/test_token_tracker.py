@@ -4,6 +4,7 @@ import pytest
 
 from raftpay.model import Access, AuditEvent, Command
 from raftpay.model.protocol import AccessInfo, ExpiringClient
+from raftpay.model.types import TOKEN_EXPIRY_VERSION
 from raftpay.server.rpc.callers import known_client
 from raftpay.server.rpc.tokens import USES_NAME, TokenTracker, expiring_tokens
 from tests.harness.tables import case, table
@@ -66,6 +67,13 @@ def test_a_token_for_four_hours_is_reported_within_an_hour_of_its_expiry(node, l
     reported = expiring_tokens(node.ledger, expires_at - left_s * 10**9)
 
     assert reported == ([ExpiringClient("app", left_s)] if is_reported else [])
+
+
+def test_a_token_whose_time_of_grant_is_unknown_is_still_reported_before_its_expiry(node):
+    grant_event = AuditEvent("root", "add_access", PAYER.until(NOW))
+    node.ledger.apply(Command(GRANTED_AT, [grant_event]), version=TOKEN_EXPIRY_VERSION - 1)
+
+    assert expiring_tokens(node.ledger, NOW - HOUR_NS) == [ExpiringClient("app", 3600)]
 
 
 @pytest.mark.parametrize(("second_use", "saved"), [(NOW + HOUR_NS, NOW), (NOW + HOUR_NS + 1, NOW + HOUR_NS + 1)])
