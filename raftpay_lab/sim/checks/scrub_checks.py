@@ -105,9 +105,13 @@ class WatchedScrubbing(Scrubber):
         disk = self._sim_disk
         # A lookup file that was kept in memory while the disk was full is really missing after a crash.
         is_lost = disk.has_spilled and name.endswith(LOOKUP_SUFFIX) and not disk.exists(name)
+        # A crash may come after a peer's copy with other bytes is in place, and before its digest is recorded. The
+        # scrubber then reports the file again, and finishes the repair.
+        is_half_repaired = is_segment_file(name) and name in disk.in_repair
         # The file was intact when the scrubber started on it, and no fault has struck the disk since.
-        if self._state_before_read == (disk.strikes, False) and not is_lost:
+        if self._state_before_read == (disk.strikes, False) and not (is_lost or is_half_repaired):
             raise self._violated("scrubbing reports only damage", f"calls {name} damaged, and it is not")
+        disk.in_repair.add(name)
         self._found[name] = disk.strikes, disk.undamaged_bytes(name)
 
     def _note_repaired(self, name: str) -> None:
@@ -116,6 +120,7 @@ class WatchedScrubbing(Scrubber):
         self._invariants.trace.note("scrub repaired", self._name, name)
         strikes, original = self._found.pop(name)
         disk = self._sim_disk
+        disk.in_repair.discard(name)
         # Skip the check if the file has been deleted since, or if a new fault may have damaged it again.
         if not disk.exists(name) or disk.strikes > strikes:
             return

@@ -279,6 +279,8 @@ class SimDisk:
         self.operations = self.strikes = 0
         # Whether a node has kept derived files in memory because this disk was full. A crash loses those.
         self.has_spilled = False
+        # The files whose repair a scrubber has begun and not finished, also before a crash.
+        self.in_repair: set[str] = set()
         # Whether a read has met corrupt or unreadable bytes since this was last reset.
         self.has_read_damage = False
         self.crashes = 0

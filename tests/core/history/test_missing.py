@@ -22,6 +22,7 @@ from raftpay.errors import CorruptionError, DiskFullError, HistoryMissingError, 
 from raftpay.model import Account, Command, CreateAccounts, CreateTransfers, Transfer, TransferFlag
 from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
 from raftpay_lab.sim.world.instrumented_parts import WatchedArchive
+from raftpay_lab.sim.world.plain_store import PlainStore
 from tests.core.history.archives import CLUSTER, segments
 from tests.core.history.histories import PLAIN, STORE, run
 from tests.core.history.sealed_on_disk import check_statements
@@ -364,6 +365,24 @@ def test_a_damaged_replacement_is_refused_and_removed():
     with pytest.raises(CorruptionError):
         run(archive.replace(name, "copy"))
     assert (read_whole(archive.disk, name), archive.disk.exists("copy")) == (intact, False)
+
+
+def test_a_replacement_with_other_bytes_that_a_crash_has_interrupted_can_be_finished():
+    archive, peer = complete(ROWS[:4]), complete(ROWS[:4], PlainStore(padding_bytes=5))
+    disk, name = archive.disk, archive.sealed.headers[2].files[0].name
+    copy = read_whole(peer.disk, name)
+    assert copy != read_whole(disk, name)
+    save_durably(disk, "copy", copy)
+    for _ in archive.replace(name, "copy"):
+        if read_whole(disk, name) == copy:
+            break
+
+    restarted = opened(disk)
+    assert restarted.sealed.headers[2].files[0] != peer.sealed.headers[2].files[0]
+    save_durably(disk, "copy", copy)
+    run(restarted.replace(name, "copy"))
+
+    assert opened(disk).sealed.headers[2].files[0] == peer.sealed.headers[2].files[0]
 
 
 def test_the_summaries_of_another_history_are_refused():
