@@ -11,7 +11,7 @@ message must keep its ids if it is sent again with another date, or through a ga
 import asyncio
 from collections.abc import Iterator, Sequence
 from datetime import UTC, date, datetime
-from itertools import compress
+from itertools import batched, compress
 from typing import Final
 
 from msgspec.structs import replace
@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from raftpay.client import AsyncClient
 from raftpay.model import TIME_MAX, Transfer, TransferFlag, TransferQuery, TransferRecord
 from raftpay.model.file_records import is_same_payment
+from raftpay.model.types import BATCH_ITEMS_MAX
 from raftpay.payment_files.iso20022.message import ID_PREFIX, IsoMessage, claim_id, claim_key, occurrence_key
 from raftpay.payment_files.iso20022.values import END_TO_END_ID
 from raftpay.payment_files.iso20022.xml_parser import MessageError
@@ -97,8 +98,11 @@ async def _find_claimed(
     """
 
     async def look_up(keys: list[str]) -> list[TransferRecord | None]:
-        ids = [claim_id(payment, key) for key in keys]
-        return await client.lookup_transfers(ids, read="linearizable", deadline_s=deadline_s)
+        claims: list[TransferRecord | None] = []
+        for batch in batched(keys, BATCH_ITEMS_MAX, strict=False):
+            ids = [claim_id(payment, key) for key in batch]
+            claims += await client.lookup_transfers(ids, read="linearizable", deadline_s=deadline_s)
+        return claims
 
     own = date.fromisoformat(day).toordinal()
     ordinals = range(max(own - _NEAR_DAYS, 1), min(own + _NEAR_DAYS, date.max.toordinal()) + 1)

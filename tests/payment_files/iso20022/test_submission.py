@@ -306,6 +306,15 @@ def test_an_equal_payment_for_another_date_is_made_after_an_order_with_several_d
         assert answer.status == "ACSC"
 
 
+def test_an_equal_payment_for_another_date_is_made_after_a_hundred_others(office):
+    dates = [f"2026-0{month}-{day:02}" for month in range(2, 6) for day in range(1, 26)]
+    office.post(pain001(*(office.payment("rent", date=date, text=date) for date in dates)))
+
+    (answer,) = office.post(pain001(office.payment("rent"), message_id="M2"))
+
+    assert (answer.status, office.received()) == ("ACSC", 101_000)
+
+
 def test_a_second_partial_return_without_an_id_is_not_called_paid(office):
     office.post(pacs008(office.payment("E1", uetr=UETRS[50]), office.payment("E2", uetr=UETRS[51])))
     part, whole = office.payment("", uetr=UETRS[50], amount="3"), office.payment("", uetr=UETRS[51])
