@@ -448,6 +448,22 @@ async def test_a_limited_token_pays_messages_from_its_accounts_and_cannot_touch_
         assert (await admin.lookup_accounts(["b"]))[0].balance == 2000
 
 
+async def test_a_limited_token_makes_an_equal_payment_once_for_each_date(in_process_nodes, tmp_path):
+    async with running(tmp_path) as (cluster, admin, tls):
+        await admin.create_account(Account("shop", "EUR", flags=LIMITED))
+        await admin.create_transfer(Transfer("fund", "a", "shop", 5000))
+        token = await admin.add_access("shop", Role.PAYER, accounts="shop")
+        await level(cluster)
+        async with AsyncClient(cluster.config.client_addresses, certificate=tls / "any", token=token) as shop:
+            # January comes after March, so only March's claim shows that its payment is another one.
+            for month in (3, 1):
+                rent = Payment("rent", "b", debtor="shop", date=f"2026-0{month}-05")
+                assert (await pay_message(pain001(rent, message_id=f"M{month}"), shop)).status == "ACSC"
+            again = await pay_message(pain001(rent, message_id="again"), shop)
+        assert statuses(again.xml) == ["RJCT", "RJCT DUPL"]
+        assert (await admin.lookup_accounts(["b"]))[0].balance == 2000
+
+
 async def test_a_limited_token_learns_why_it_may_not_debit_an_account_of_its_message(in_process_nodes, tmp_path):
     async with running(tmp_path) as (cluster, admin, tls):
         await admin.create_account(Account("shop:free", "EUR"))
