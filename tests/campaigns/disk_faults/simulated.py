@@ -23,7 +23,7 @@ from itertools import permutations, product
 
 from msgspec import structs
 
-from raftpay import Account, Transfer
+from raftpay import Account, NotCommitted, OutcomeUnknown, Transfer
 from raftpay.config import CommitConfig, ScrubConfig
 from raftpay.core.replica.replay import apply_entry, entries_between
 from raftpay.core.replica.stored import ReplicaOptions
@@ -352,9 +352,15 @@ def _start(run, case, stopped):
             continue
         if case.fault == NO_FAULT or case.stop is Stop.WITHIN_SYNC:
             run.demand("a majority is enough", run.is_served)
-        if run.wait(ELECTION_S, run.is_served):
+        if not run.wait(ELECTION_S, run.is_served):
+            continue
+        try:
             # With so many payments, a new history outgrows the lost one, and its beginning is compacted away.
             run.pay(120 if case.fault == ROLLBACK and count == majority else 1)
+        except NotCommitted, OutcomeUnknown:
+            # The node that has just started may reveal a fork before the payment is committed.
+            if not run.has_fork():
+                raise
     run.cluster.start()
 
 

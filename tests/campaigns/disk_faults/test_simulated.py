@@ -53,6 +53,12 @@ def test_no_tear_of_a_sync_loses_a_payment_or_needs_a_repair(nodes, victim, orde
     assert [str(case) for case in chosen if try_case(case) is not Outcome.HEALED] == []
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("order", ["BBDII", "BDBII", "DBBII"])
+def test_a_fork_that_is_found_during_a_payment_keeps_both_histories(order):
+    assert try_case(Case(5, Stop.POWER_CUT, "leader", ROLLBACK, order)) is Outcome.FORKED
+
+
 def mark_without_sync(job):
     job.mirror_write.file.pwrite(job.mirror_write.data, job.mirror_write.offset)
     job.is_mirrored = True
