@@ -29,16 +29,20 @@ def create_tables(adapter, url):
     if adapter == "django":
         alias = django_alias(url)
         call_command("migrate", database=alias, verbosity=0)
-        connections[alias].close()
+        forget_django_alias(alias)
     else:
         add_tables(metadata)
     metadata.create_all(sa.create_engine(url, poolclass=sa.NullPool))
 
 
-def django_alias(url):
+def set_up_django():
     if not settings.configured:
         settings.configure(INSTALLED_APPS=["raftpay.outbox.django"])
         django.setup()
+
+
+def django_alias(url, **sqlite_options):
+    set_up_django()
     url = sa.make_url(url)
     database = {
         "NAME": url.database,
@@ -48,12 +52,18 @@ def django_alias(url):
         "PASSWORD": url.password,
     }
     if url.drivername == "sqlite":
-        database |= {"ENGINE": "django.db.backends.sqlite3", "OPTIONS": {"transaction_mode": "IMMEDIATE"}}
+        options = {"transaction_mode": "IMMEDIATE"} | sqlite_options
+        database |= {"ENGINE": "django.db.backends.sqlite3", "OPTIONS": options}
     else:
         database["ENGINE"] = "django.db.backends.postgresql"
     alias = uuid4().hex
     connections.settings[alias] = connections.configure_settings({"default": database})["default"]
     return alias
+
+
+def forget_django_alias(alias):
+    connections[alias].close()
+    del connections[alias], connections.settings[alias]
 
 
 class Application:
@@ -74,7 +84,7 @@ class Application:
         options = {"controller": self.client} | options
         if adapter == "django":
             self.alias = django_alias(url)
-            self._stack.callback(self.end_thread)
+            self._stack.callback(forget_django_alias, self.alias)
             self.outbox = DjangoOutbox(self.client, using=self.alias, **options)
         elif adapter == "blocking":
             self.sessions = sessionmaker(self.engine)

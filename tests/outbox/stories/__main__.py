@@ -1,0 +1,52 @@
+"""`python -m tests.outbox.stories COUNT`: plays fresh stories with the outbox and its model, and compares them."""
+
+import argparse
+import secrets
+import sys
+import tempfile
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from raftpay.local.cluster import LocalCluster
+from tests.outbox.application import ADAPTERS
+from tests.outbox.postgres import new_database, running_postgres
+from tests.outbox.stories.judge import faults_of
+from tests.outbox.stories.stages import LocalStage, RealStage
+
+
+def main(options, stack):
+    folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    if options.real:
+        postgres = stack.enter_context(running_postgres("fsync = off"))
+        cluster = stack.enter_context(LocalCluster(folder / "cluster"))
+        cluster.wait_ready()
+    stages = []
+    for adapter in ADAPTERS:
+        (own := folder / adapter).mkdir()
+        if options.real:
+            stage = RealStage(adapter, own, new_database(postgres), cluster.addresses)
+        else:
+            stage = LocalStage(adapter, own)
+        stages.append(stack.enter_context(closing(stage)))
+    failed_count = 0
+    for seed in range(options.seed, options.seed + options.count):
+        repeat = f"python -m tests.outbox.stories 1 --seed {seed}{' --real' * options.real}"
+        try:
+            faults = faults_of(seed, stages[seed % len(stages)])
+        except Exception as error:
+            error.add_note(repeat)
+            raise
+        if faults:
+            failed_count += 1
+            print(f"{repeat}  # {ADAPTERS[seed % len(stages)]}", *faults, sep="\n    ", flush=True)
+    print(f"{options.count - failed_count} of {options.count} stories from seed {options.seed} agree with the model.")
+    return failed_count
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("count", type=int)
+    parser.add_argument("--seed", type=int, default=secrets.randbelow(10**9), help="the first seed")
+    parser.add_argument("--real", action="store_true", help="use PostgreSQL, three nodes and real processes")
+    with ExitStack() as resources:
+        sys.exit(bool(main(parser.parse_args(), resources)))
