@@ -1,24 +1,23 @@
 """The outbox's public methods, for asyncio and for blocking programs. The adapters only add a constructor."""
 
 import threading
-import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from datetime import timedelta
-from functools import wraps
+from functools import partial, wraps
 from inspect import iscoroutinefunction
-from typing import Any, ClassVar, Concatenate, Final, TypedDict
-
-from msgspec.structs import replace
+from typing import Any, ClassVar, Concatenate, Final, TypedDict, overload
 
 from raftpay import AsyncClient, Change, Client
-from raftpay.outbox import statements
 from raftpay.outbox.binding import AnyClient, LedgerBinding
 from raftpay.outbox.entries import EntryKind, Freeze, Health, OutboxEntry, OutboxError, Request, check_key, encode
-from raftpay.outbox.events import EventCopier, EventHandlers, EventsFrom, subject_of
-from raftpay.outbox.recording import BatchReport, EntryAnswer, Recorder
+from raftpay.outbox.events import EventCopier, subject_of
+from raftpay.outbox.names import add_once, name_of, try_get
+from raftpay.outbox.recording import Recorder
 from raftpay.outbox.recovery import LossRecovery
+from raftpay.outbox.reviews import Resolution, Reviews
 from raftpay.outbox.sending import Sender
 from raftpay.outbox.store import OutboxStore, SqlAdapter, json_text, log, result_of
+from raftpay.outbox.subscriptions import EventHandlers, EventsFrom, Subscriptions
 from raftpay.outbox.tracing import current_traceparent
 from raftpay.outbox.waiting import AsyncSignal, SharedWaits, WakeSignal
 from raftpay.outbox.worker import OutboxWorker, RoundProgress
@@ -29,12 +28,15 @@ _FAILURE_PAUSE_S: Final = 1.0
 # A running worker leaves a new entry alone for this long, because its caller may be sending it.
 _CALLERS_TURN_S: Final = 0.1
 
+type _Handler[Tx, Returned] = Callable[[Tx, OutboxEntry], Returned]
+
 
 class OutboxOptions(TypedDict, total=False):
     """The options of every outbox.
 
     events_from: where the first handler of events begins: at the ledger's "start", which is the default, or its "end".
-    keep: how long answered entries are kept, by default 35 days. It must cover the ledger's oldest restore point.
+    keep: how long an answered entry keeps its request and data, by default 35 days. It must cover the ledger's oldest
+        restore point.
     """
 
     events_from: EventsFrom
@@ -58,8 +60,10 @@ class _Base[Tx, Returned, ClientKind: AnyClient]:
         self._recorder = Recorder(store)
         self._recovery = LossRecovery(store, binding)
         sender = Sender(store, binding, self._recorder)
-        self._waits = SharedWaits(store, binding, sender, self._new_signal)
-        events = EventCopier(store, binding, handlers)
+        self._waits = SharedWaits(store, binding, sender, self._recorder, signal=self._new_signal)
+        self._reviews = Reviews(store, binding, self._recorder)
+        self._subscriptions = Subscriptions(store, handlers)
+        events = EventCopier(store, binding, handlers, self._subscriptions)
         keep_s = options.get("keep", _KEEP).total_seconds()
         self._worker = OutboxWorker(store, binding, sender, events=events, recovery=self._recovery, keep_s=keep_s)
         binding.use(client, controller)
@@ -68,28 +72,42 @@ class _Base[Tx, Returned, ClientKind: AnyClient]:
         """Replace the clients, for example by an InMemoryClient in a test. None stands for `from_env()`."""
         self._binding.use(client, controller)
 
-    def handler(self, function: Callable[[Tx, OutboxEntry], Returned]) -> Callable[[Tx, OutboxEntry], Returned]:
-        """Register a function for `add(then=…)`. Entries store its name, so keep that until none of them waits.
+    @overload
+    def handler(self, function: _Handler[Tx, Returned], *, name: str | None = None) -> _Handler[Tx, Returned]: ...
+    @overload
+    def handler(self, *, name: str) -> Callable[[_Handler[Tx, Returned]], _Handler[Tx, Returned]]: ...
+    def handler(self, function: _Handler[Tx, Returned] | None = None, *, name: str | None = None) -> object:
+        """Register a function for `add(then=…)`.
 
-        It runs in the transaction that records the outcome, so its work in the database is committed exactly once. It
-        runs again if that transaction fails, so it must do nothing outside the database.
+        It runs alone in the transaction that records the outcome, so its work there is committed exactly once. It runs
+        again if that transaction fails, so it must do nothing outside it. A write to another database is refused.
+
+        name: what entries store, by default the function's name. To rename the function, give it the old name here.
         """
-        self._recorder.register(function.__name__, self._checked(function))
+        if function is None:
+            return partial(self.handler, name=name)
+        self._recorder.register(name or function.__name__, self._checked(function))
         return function
 
     def on_event(
-        self, *kinds: str, undo: Callable[[Tx, Change], Returned], key: Callable[[Change], str] = subject_of
+        self,
+        *kinds: str,
+        undo: Callable[[Tx, Change], Returned],
+        key: Callable[[Change], str] = subject_of,
+        name: str | None = None,
     ) -> Callable[[Callable[[Tx, Change], Returned]], Callable[[Tx, Change], Returned]]:
         """Register a handler for the ledger's events of these kinds. Its work is committed exactly once for each.
 
         undo: takes back the handler's work, if a recovery of the ledger has lost an event that was handled.
         key: returns an event's key. The default is the id of its hold, transfer, transaction or account.
+        name: as for `handler`. If you remove a handler or one of its kinds, events wait until you call `unsubscribe`.
         """
 
         def register(function: Callable[[Tx, Change], Returned]) -> Callable[[Tx, Change], Returned]:
-            self._recorder.register(function.__name__, self._checked(function))
-            self._recorder.register(function.__name__, self._checked(undo), is_undo=True)
-            self._event_handlers.subscribe(kinds, function.__name__, key)
+            stored_name = name or function.__name__
+            self._recorder.register(stored_name, self._checked(function))
+            self._recorder.register(stored_name, self._checked(undo), is_undo=True)
+            self._event_handlers.subscribe(kinds, stored_name, key)
             return function
 
         return register
@@ -136,13 +154,15 @@ class AsyncOutboxBase[Tx](_Base[Tx, Awaitable[None], AsyncClient]):
     ) -> OutboxEntry:
         """Add a request in your own transaction. It is sent if and only if you commit.
 
+        An id has one entry. If an equal request was added before, this returns that entry as it is now, with its own
+        handler, data and key. A different request under that id raises IdTaken.
+
         then: the handler for its outcome, which finds any JSON value that you give as `data` in `entry.data`.
         key: entries with one key are sent and handled one after another. The default is the request's id.
         needs: an earlier entry, whose key this one gets. Unless that is done, this one is not sent. It is then
             cancelled, or needs a review if the earlier one does or is lost.
         """
-        if then is not None and not self._recorder.is_registered(then):
-            raise OutboxError(f"then: {then!r} is no handler of this outbox. Decorate it with @outbox.handler")
+        handler = "" if then is None else self._recorder.name_of(then)
         if needs is not None and key not in (None, needs.key):
             raise OutboxError(f"key: found {key!r}, expected that of the entry that it needs, {needs.key!r}")
         kind: EntryKind = "request"
@@ -151,20 +171,28 @@ class AsyncOutboxBase[Tx](_Base[Tx, Awaitable[None], AsyncClient]):
             kind = "freeze"
         body = encode(request)
         if key is None:
-            key = needs.key if needs else request.id
-        handler = then.__name__ if then else ""
-        entry = OutboxEntry(0, check_key(key), kind, request.id, body, handler, json_text(data), time.time_ns())
-        values = {name: getattr(entry, name) for name in ("key", "kind", "request_id", "body", "handler")}
-        values["traceparent"] = current_traceparent()
-        ((number,),) = await self._store.execute(
-            tx, statements.ADD, **values, data=entry.data_json, needs=needs and needs.number, now=entry.added_at
-        )
-        return replace(entry, number=number)
+            key = needs.key if needs else str(request.id)
+        await self._subscriptions.renew_with(tx)
+        entry = OutboxEntry(0, check_key(key), kind, str(request.id), body, handler, json_text(data), added_at=0)
+        name = name_of(request) if kind == "request" else None
+        columns = {"needs": needs and needs.number, "traceparent": current_traceparent()}
+        return await add_once(self._store, tx, entry, name, **columns)
+
+    async def get(self, id: str, tx: Tx | None = None) -> OutboxEntry | None:
+        """Return the entry of the transfer or transaction with this id, or else of the account, or None.
+
+        tx: your own transaction, if you are inside one. Django needs none.
+        """
+        if (tx := tx or self._store.adapter.try_join()) is not None:
+            return await try_get(self._store, tx, str(id))
+        async with self._store.transaction() as own:
+            return await try_get(self._store, own, str(id))
 
     async def wait(self, entry: OutboxEntry, timeout_s: float = 5.0) -> OutboxEntry:
         """After your commit, send the entry from this process, run its handler, and return it with its new `state`.
 
-        If it is still "waiting", because the time ran out or something failed, a worker goes on with it.
+        If it is still "waiting", because the time ran out or something failed, a worker goes on with it. No lock
+        keeps this call beyond its timeout, but a handler that is at work is not interrupted.
         """
         return await self._waits.wait(entry.key, entry, timeout_s) or entry
 
@@ -185,24 +213,33 @@ class AsyncOutboxBase[Tx](_Base[Tx, Awaitable[None], AsyncClient]):
 
     async def health(self) -> Health:
         """Return what to alert on. This reads only your database."""
-        state = await self._store.try_state()
-        async with self._store.transaction() as tx:
-            ((count, oldest),) = await self._store.execute(tx, statements.BACKLOG)
-            failing = [OutboxEntry(*row) for row in await self._store.execute(tx, statements.FAILING)]
-        return Health(state.pause if state else "", count, (time.time_ns() - oldest) / 1e9 if count else 0.0, failing)
+        return await self._reviews.health()
 
     async def set_aside(self, number: int) -> OutboxEntry:
         """Move a waiting entry to "review" without running its handler, so that the later entries of its key go on.
 
         Its request may have been paid all the same, so look it up in the ledger before you pay in another way.
         """
-        entry = await self._store.entry(number)
-        state = await self._store.try_state()
-        answer = EntryAnswer(replace(entry, state="review", result="set_aside"))
-        async with self._store.transaction() as tx:
-            lineage = state.compared_lineage if state else ""
-            await self._recorder.answer(tx, [answer], lineage, BatchReport(), runs_handlers=False)
-        return await self._store.entry(number)
+        return await self._reviews.set_aside(number)
+
+    async def in_review(self, after: int = 0) -> list[OutboxEntry]:
+        """Return the first 1,000 entries in "review" whose numbers are above `after`."""
+        return await self._reviews.page(after)
+
+    async def resolve(self, number: int, state: Resolution) -> OutboxEntry:
+        """Give an entry in "review" the state "done" or "cancelled". This pays nothing, and runs no handler.
+
+        Raises OutboxError for "done" if the ledger lacks the id, and for "cancelled" if it has this very request.
+        """
+        return await self._reviews.resolve(number, state)
+
+    async def unsubscribe(self, name: str) -> list[str]:
+        """Stop keeping events for a handler that this program no longer has, and return the kinds that it wanted.
+
+        If the program still has the handler, this concerns only the kinds that it has lost. Call it once no process
+        with the earlier code runs, because such a process subscribes again.
+        """
+        return await self._subscriptions.remove(name)
 
     async def missing(self) -> list[OutboxEntry]:
         """While the outbox is paused after a loss, return the entries that were carried out and are now missing."""
@@ -247,11 +284,15 @@ class OutboxBase[Tx](_Base[Tx, None, Client]):
     _IS_ASYNC = False
 
     add = _blocking(AsyncOutboxBase[Tx].add)
+    get = _blocking(AsyncOutboxBase[Tx].get)
     wait = _blocking(AsyncOutboxBase[Tx].wait)
     flush = _blocking(AsyncOutboxBase[Tx].flush)
     work = _blocking(AsyncOutboxBase[Tx].work)
     health = _blocking(AsyncOutboxBase[Tx].health)
     set_aside = _blocking(AsyncOutboxBase[Tx].set_aside)
+    in_review = _blocking(AsyncOutboxBase[Tx].in_review)
+    resolve = _blocking(AsyncOutboxBase[Tx].resolve)
+    unsubscribe = _blocking(AsyncOutboxBase[Tx].unsubscribe)
     missing = _blocking(AsyncOutboxBase[Tx].missing)
     resolve_loss = _blocking(AsyncOutboxBase[Tx].resolve_loss)
     close = _blocking(AsyncOutboxBase[Tx].close)

@@ -70,6 +70,8 @@ class LedgerBinding[Tx]:
                 ancestry = json_text(ancestry_of(info))
                 if await self._store.execute(tx, statements.CREATE_STATE, **ids, ancestry=ancestry, cursor=cursor):
                     await self._store.execute(tx, statements.FORGET_OTHER_LEDGER)
+        if state.version < statements.VERSION:
+            await self._store.run(statements.RAISE_VERSION)
         return state
 
     async def describe(
@@ -82,7 +84,8 @@ class LedgerBinding[Tx]:
                 f"this program has reached the ledger {info.ledger_id:x}, but the outbox and its cursor of events "
                 f"belong to the ledger {ledger_id}. Check the addresses of the cluster and of the database. Only if "
                 "you have replaced the ledger on purpose, as in development, delete the row of the table "
-                "raftpay_state. Waiting requests are then sent to the new ledger"
+                "raftpay_state. Waiting requests are then sent to the new ledger. Answered ones are not, even if they "
+                "are added again, unless you delete their rows of raftpay_outbox too"
             )
         return info
 

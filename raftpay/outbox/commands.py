@@ -10,7 +10,7 @@ from typing import Any
 
 from raftpay import RaftpayError, to_datetime
 from raftpay.outbox.api import AsyncOutboxBase, OutboxBase, run_blocking
-from raftpay.outbox.entries import OutboxEntry, OutboxError
+from raftpay.outbox.entries import BACKLOG_S_MAX, OutboxEntry, OutboxError
 from raftpay.outbox.store import result_of
 
 type _AnyOutbox = OutboxBase[Any] | AsyncOutboxBase[Any]
@@ -23,7 +23,7 @@ def add_commands(parser: ArgumentParser) -> None:
         return commands.add_parser(name, help=text, description=text)
 
     command("run", "Be a worker. Run at least one. It is safe to kill at any moment.")
-    command("health", "Show the backlog. Exit with 1 if the outbox is paused or an entry is failing.")
+    command("health", "Show the backlog. Exit with 1 if anything needs a person.")
     command("missing", "After a loss, list the requests that were carried out and are not in the ledger.")
     resolve = command("resolve-loss", "After a loss, repeat the missing requests that you do not give up, and go on.")
     choice = resolve.add_mutually_exclusive_group(required=True)
@@ -36,6 +36,12 @@ def add_commands(parser: ArgumentParser) -> None:
     choice.add_argument("--no-mistake", action="store_true", help="Give up only what `raftpay reconcile` left out.")
     set_aside = command("set-aside", "Move a failing entry to review, so that the later entries of its key go on.")
     set_aside.add_argument("number", type=int, help="The entry's number, as `health` shows it.")
+    command("review", "List the entries in review, each with its number, id, result, time and request.")
+    settle = command("resolve", "Give entries in review their final state. This pays nothing, and runs no handler.")
+    settle.add_argument("state", choices=("done", "cancelled"), help="Whether the ledger has carried them out.")
+    settle.add_argument("numbers", type=int, nargs="+", metavar="NUMBER", help="As `review` shows it.")
+    unsubscribe = command("unsubscribe", "Let events pass that only a removed handler wants. Deploy the removal first.")
+    unsubscribe.add_argument("handler", help="The handler's name, as `health` shows it.")
 
 
 def execute(name: str, options: Mapping[str, Any], write: Callable[[str], object]) -> int:
@@ -78,7 +84,22 @@ async def _execute(outbox: _AnyOutbox, options: Mapping[str, Any], write: Callab
             case "set-aside":
                 entry = await result_of(outbox.set_aside(options["number"]))
                 write(f"{_name_of(entry)} has the state {entry.state}. Look in the ledger whether it was carried out.")
+            case "review":
+                await _list_reviews(outbox, write)
+            case "resolve":
+                for number in options["numbers"]:
+                    entry = await result_of(outbox.resolve(number, options["state"]))
+                    write(f"{_name_of(entry)} has the state {entry.state}. Its handler was not run for that.")
+            case "unsubscribe":
+                name = options["handler"]
+                kinds = ", ".join(await result_of(outbox.unsubscribe(name))) or "nothing that this program lacks"
+                write(f"The handler {name} was subscribed to {kinds}. No event waits for that any more.")
         return 0
+    except RaftpayError:
+        raise
+    except Exception as error:
+        # The database's driver has errors of its own, and the exit code 1 is for an outbox that could be read.
+        raise OutboxError(f"{type(error).__name__}: {error}") from error
     finally:
         await result_of(outbox.close())
 
@@ -89,9 +110,24 @@ async def _show_health(outbox: _AnyOutbox, write: Callable[[str], object]) -> in
         write(f"The outbox is paused. {health.pause}")
     age = f" The oldest has waited for {health.oldest_s:,.0f} s." if health.waiting else ""
     write(f"Waiting entries: {health.waiting:,}.{age}")
+    if health.oldest_s > BACKLOG_S_MAX and not health.pause:
+        write("That is too long. Check that a worker runs, and reaches the ledger.")
     for entry in health.failing:
         write(f"{_name_of(entry)} has failed in attempt {entry.attempts}: {entry.error}")
-    return 1 if health.pause or health.failing else 0
+    if health.review:
+        write(f"Entries in review: {health.review:,}. The command `review` lists them.")
+    if health.stalled:
+        write(f"The ledger's events are not handled. {health.stalled}")
+    return 0 if health.is_ok else 1
+
+
+async def _list_reviews(outbox: _AnyOutbox, write: Callable[[str], object]) -> None:
+    after = 0
+    while page := await result_of(outbox.in_review(after)):
+        for entry in page:
+            added = to_datetime(entry.added_at).isoformat()
+            write(f"{entry.number}\t{entry.request_id}\t{entry.result}\t{added}\t{entry.body}")
+        after = page[-1].number
 
 
 def _name_of(entry: OutboxEntry) -> str:

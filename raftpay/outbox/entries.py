@@ -6,15 +6,22 @@ import msgspec
 from msgspec import Struct
 
 from raftpay import Account, AccountFlag, Outcome, RaftpayError, Transaction, Transfer, TransferFlag, from_json, to_json
+from raftpay.model.fields import is_id
 from raftpay.model.freezes import freeze_complaint
-from raftpay.model.types import FreezeOnly
+from raftpay.model.types import ID_LENGTH_MAX, FreezeOnly
 
 # An index of PostgreSQL takes about 2,700 bytes, and a character has up to four.
 KEY_LENGTH_MAX: Final = 255
+# An entry that has waited for longer needs a person. Usually no worker runs, or the ledger is down.
+BACKLOG_S_MAX: Final = 60
 
 
 class OutboxError(RaftpayError):
     """The outbox is used or set up wrongly. The message says what to correct."""
+
+
+class IdTaken(OutboxError):
+    """The outbox has a different request under this id. Nothing was added, and the first request stands."""
 
 
 class Freeze(Struct, frozen=True, omit_defaults=True):
@@ -42,10 +49,11 @@ class OutboxEntry(Struct, frozen=True):
     request_id: the id of the request, or the cursor of the event.
     state: "waiting" until the outcome is committed together with the handler's work, and then one of these.
         "done": the request is in effect.
-        "declined": the ledger has refused it for good, so it is safe to pay in another way.
-        "cancelled": it was never carried out, because the entry that it needs was not, or it was given up.
-        "review": a person must look at it, because the request is wrong, its id belongs to another payment, or the
-            entry that it needs is in doubt.
+        "declined": the ledger has refused it for funds, a limit, a condition or a freeze. It is safe to pay in
+            another way.
+        "cancelled": it was never carried out, because the entry that it needs was not, or a person gave it up.
+        "review": a person must look at it and `resolve` it, because the ledger has refused it for any other reason,
+            or the entry that it needs is in doubt. What it was meant to pay may be paid already.
         "lost": it was done, but a recovery of the ledger has lost it, and a person has given it up.
     result: the name of the ledger's result, such as "exceeds_credits".
     error, attempts: why a waiting entry has failed last, and how often it has failed.
@@ -70,12 +78,14 @@ class OutboxEntry(Struct, frozen=True):
 
     @property
     def request(self) -> Request:
-        """The request that was given to `add`."""
+        """The request that was given to `add`. Raises OutboxError once the entry is pruned."""
+        if not self.body:
+            raise OutboxError(f"the entry of {self.request_id} is pruned, and has only its id, state and result left")
         return msgspec.json.decode(self.body, type=Freeze) if self.kind == "freeze" else from_json(self.body)
 
     @property
     def data(self) -> Any:
-        """The JSON value that was given to `add`, or None."""
+        """The JSON value that was given to `add`, or None. Pruning drops it."""
         return msgspec.json.decode(self.data_json)
 
 
@@ -85,12 +95,21 @@ class Health(Struct, frozen=True):
     pause: why the outbox sends nothing after a loss, or "".
     waiting, oldest_s: how many entries wait, and for how long the oldest has waited.
     failing: the first 100 waiting entries whose last attempt has failed, each with its `error`.
+    review: how many entries are in review.
+    stalled: why the workers copy no events from the ledger, or "".
     """
 
     pause: str
     waiting: int
     oldest_s: float
     failing: list[OutboxEntry]
+    review: int
+    stalled: str
+
+    @property
+    def is_ok(self) -> bool:
+        """False if anything needs a person, which includes an entry that has waited for over a minute."""
+        return not (self.pause or self.failing or self.review or self.stalled or self.oldest_s > BACKLOG_S_MAX)
 
 
 def encode(request: Request) -> str:
@@ -102,6 +121,15 @@ def encode(request: Request) -> str:
             raise OutboxError(": ".join(complaint))
         return msgspec.json.encode(request).decode()
     text = to_json(request)
+    if not is_id(str(request.id)):
+        raise OutboxError(
+            f"id: found {request.id!r:.80}, expected 1 to {ID_LENGTH_MAX} printable ASCII characters without spaces"
+        )
+    if any(transfer.flags & TransferFlag.MAKER_ONLY for transfer in transfers_in(request)):
+        raise OutboxError(
+            f"{request.id}: the outbox takes no MAKER_ONLY hold, because any of its processes may send the hold, and "
+            "any other its capture. Leave the flag out, or place and end the hold with one client"
+        )
     flags = AccountFlag if isinstance(request, Account) else TransferFlag
     # Entries share requests to the ledger, so a linked one would be chained to a stranger's.
     if not isinstance(request, Transaction) and request.flags & flags.LINKED:
@@ -111,9 +139,9 @@ def encode(request: Request) -> str:
     return text
 
 
-def check_key(key: str) -> str:
+def check_key(key: str, argument: str = "key") -> str:
     if not (isinstance(key, str) and key.isprintable() and 0 < len(key) <= KEY_LENGTH_MAX):
-        raise OutboxError(f"key: found {key!r:.80}, expected printable text of 1 to {KEY_LENGTH_MAX} characters")
+        raise OutboxError(f"{argument}: found {key!r:.80}, expected printable text of 1 to {KEY_LENGTH_MAX} characters")
     return key
 
 

@@ -2,28 +2,30 @@
 
 An event has the key of its hold, transfer or account, which is also a request's default key. So the expiry of a hold
 is handled after the outcome of the request that placed it, and a handler that raises holds up only that key.
+
+All handlers share one cursor, which keeps that order among them. So only a worker that has every subscribed handler may
+move it. During a rolling deployment, an old worker leaves the events to a new one.
 """
 
+import contextlib
+import json
 import time
 from collections.abc import Callable
-from typing import Final, Literal, get_args
+from typing import Final
 
 import msgspec
 
 from raftpay import Change, ChangePage, CursorLost
+from raftpay.client.changes import PAGE_EVENTS
 from raftpay.outbox import statements
 from raftpay.outbox.binding import DEADLINE_S, LedgerBinding
 from raftpay.outbox.entries import OutboxError, check_key
+from raftpay.outbox.recording import error_text, is_outage
 from raftpay.outbox.store import OutboxState, OutboxStore, json_text, log, result_of
+from raftpay.outbox.subscriptions import EventHandlers, Subscriptions
 
-type EventsFrom = Literal["start", "end"]
-
-# A kind that is misspelt would never be handled, and its events would be gone once the cursor has passed them.
-KINDS: Final = (
-    *("account.opened", "account.frozen", "account.unfrozen", "account.limit_set", "account.metadata_set"),
-    *("transfer.made", "transfer.reversed", "transaction.made"),
-    *("hold.placed", "hold.posted", "hold.voided", "hold.expired", "hold.adjusted", "hold.continued"),
-)
+# A worker that lacks a handler reports that once no other worker has moved the cursor for this long.
+_STALL_S: Final = 5.0
 
 
 def subject_of(event: Change) -> str:
@@ -34,60 +36,80 @@ def subject_of(event: Change) -> str:
     return record.id if record else event.account_id
 
 
-class EventHandlers:
-    """The names of the handlers for each kind of event, each with the function that gives an event's key."""
-
-    def __init__(self, events_from: EventsFrom) -> None:
-        if events_from not in get_args(EventsFrom.__value__):
-            raise OutboxError(f"events_from: found {events_from!r}, expected 'start' or 'end'")
-        self.events_from = events_from
-        self.by_kind: dict[str, dict[str, Callable[[Change], str]]] = {}
-
-    def subscribe(self, kinds: tuple[str, ...], name: str, key: Callable[[Change], str]) -> None:
-        if not kinds or any(kind not in KINDS for kind in kinds):
-            raise OutboxError(f"on_event: found {list(kinds)}, expected one or more of {', '.join(KINDS)}")
-        for kind in kinds:
-            self.by_kind.setdefault(kind, {})[name] = key
-
-    def begin_at_end(self) -> bool:
-        return bool(self.by_kind) and self.events_from == "end"
-
-
 class EventCopier[Tx]:
-    def __init__(self, store: OutboxStore[Tx], binding: LedgerBinding[Tx], handlers: EventHandlers) -> None:
+    def __init__(
+        self,
+        store: OutboxStore[Tx],
+        binding: LedgerBinding[Tx],
+        handlers: EventHandlers,
+        subscriptions: Subscriptions[Tx],
+    ) -> None:
         self._store = store
         self._binding = binding
         self._handlers = handlers
+        self.subscriptions = subscriptions
+        # The cursor after which this worker has seen an event that it may not copy, and since when.
+        self._left_at: tuple[str, float] | None = None
 
-    async def read(self, state: OutboxState) -> bool:
-        """Copy one page of events, or rewind. Return whether there is more to do."""
-        if not self._handlers.by_kind:
+    async def read(self, state: OutboxState, lacking: list[str]) -> bool:
+        """Copy one page of events, or rewind, unless this worker is `lacking` handlers. Return whether more is left."""
+        if lacking:
+            await self._watch(state, lacking)
+        if lacking or not self._handlers.by_kind:
             return False
+        try:
+            return await self._copy(state)
+        except Exception as error:
+            if not (is_outage(error) or state.stalled):
+                await self._store.run(statements.STALL, stalled=error_text(error), cursor=state.cursor)
+            raise
+
+    async def _watch(self, state: OutboxState, lacking: list[str]) -> None:
+        """Record a stall if events wait, and no worker with all handlers copies them."""
+        if state.stalled:
+            return
+        if self._left_at is None or self._left_at[0] != state.cursor:
+            with contextlib.suppress(CursorLost):
+                if (await self._page(state.cursor or self._handlers.events_from, limit=1)).cursor == state.cursor:
+                    return
+            self._left_at = state.cursor, time.monotonic()
+        if time.monotonic() - self._left_at[1] >= _STALL_S:
+            stalled = (
+                f"No worker has all handlers of events: one lacks {', '.join(lacking)}. Start a worker with the newest "
+                "code. If you have removed or narrowed such a handler, run the command `unsubscribe` with its name."
+            )
+            await self._store.run(statements.STALL, stalled=stalled, cursor=state.cursor)
+            log.error("the ledger's events wait. %s", stalled)
+
+    async def _copy(self, state: OutboxState) -> bool:
         try:
             page = await self._page(state.cursor or self._handlers.events_from)
         except CursorLost as lost:
             await self._rewind(state, *await self._rewind_point(state, lost))
             return True
-        if page.cursor == state.cursor:
+        if page.cursor == state.cursor and not state.stalled:
             return False
         rows = [
-            (event.sequence, _key_of(event, key), event.cursor, json_text(event), name, event.time)
+            (event.sequence, _key_of(event, key), event.cursor, _ascii_json(event), name, event.time)
             for event in page.items
             for name, key in self._handlers.by_kind.get(event.kind, {}).items()
         ]
         forks = json_text([(loss.rewind_to, loss.sequence) for loss in page.losses])
+        # A handler that was subscribed before any of these events happened is seen by now.
+        if await self.subscriptions.renew():
+            return False
         async with self._store.transaction() as tx:
             moved = await self._store.execute(
                 tx, statements.MOVE_CURSOR, old=state.cursor, new=page.cursor, forks=forks
             )
             # If another worker has moved the cursor, that one has copied these events.
             if moved and rows:
-                await self._store.execute(tx, statements.ADD_EVENTS, rows=rows, now=time.time_ns())
+                await self._store.execute(tx, statements.ADD_EVENTS, rows=rows)
         return not page.is_end
 
-    async def _page(self, cursor: str) -> ChangePage:
-        client = self._binding.client
-        return await result_of(client.changes_page(cursor, rewinds=True, internal=False, deadline_s=DEADLINE_S))
+    async def _page(self, cursor: str, limit: int = PAGE_EVENTS) -> ChangePage:
+        read = self._binding.client.changes_page
+        return await result_of(read(cursor, limit=limit, rewinds=True, internal=False, deadline_s=DEADLINE_S))
 
     async def _rewind_point(self, state: OutboxState, lost: CursorLost) -> tuple[str, int]:
         """Return the cursor and the sequence number of the last event that the ledger still has."""
@@ -112,17 +134,22 @@ class EventCopier[Tx]:
 
     async def _rewind(self, state: OutboxState, cursor: str, sequence: int) -> None:
         """Drop the lost events that are not handled yet, and add an entry that undoes each other one, newest first."""
-        values = {"sequence": sequence, "now": time.time_ns()}
         execute = self._store.execute
         async with self._store.transaction() as tx:
             if not await execute(tx, statements.MOVE_CURSOR, old=state.cursor, new=cursor, forks=state.forks):
                 return
             # This statement waits for any handler that is at work, so that the next one sees its event as done.
-            await execute(tx, statements.DROP_EVENTS, state="waiting", **values)
-            await execute(tx, statements.ADD_UNDOING, **values)
-            await execute(tx, statements.DROP_EVENTS, state="done", **values)
+            await execute(tx, statements.DROP_EVENTS, state="waiting", sequence=sequence)
+            await execute(tx, statements.ADD_UNDOING, sequence=sequence)
+            await execute(tx, statements.DROP_EVENTS, state="done", sequence=sequence)
             await execute(tx, statements.WAKE_ALL)
         log.warning("the ledger has lost its events after number %d, so those that were handled are undone", sequence)
+
+
+def _ascii_json(event: Change) -> str:
+    """Any program can put any character into an event, and a database in LATIN1 would refuse most of them."""
+    text = json_text(event)
+    return text if text.isascii() else json.dumps(json.loads(text), separators=(",", ":"))
 
 
 def _key_of(event: Change, key: Callable[[Change], str]) -> str:

@@ -12,22 +12,16 @@ from typing import Any, Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raftpay import Account, AccountRecord, NotCommitted, RaftpayError, Transaction, Transfer, from_json
+from raftpay import Account, AccountRecord, NotCommitted, RaftpayError, Transaction, from_json
 from raftpay.outbox import statements
 from raftpay.outbox.binding import DEADLINE_S, LedgerBinding
 from raftpay.outbox.entries import Freeze, OutboxEntry, OutboxError, Request, transfers_in
-from raftpay.outbox.sending import create_all
+from raftpay.outbox.sending import LOOKUPS, create_all
 from raftpay.outbox.store import OutboxStore, log, result_of
 
 _PAGE: Final = 1000
 _IDS_ASKED_MAX: Final = 8000
 _REFUSALS_SHOWN: Final = 10
-_LOOKUPS: Final[dict[type, str]] = {
-    Account: "lookup_accounts",
-    Freeze: "lookup_accounts",
-    Transfer: "lookup_transfers",
-    Transaction: "lookup_transactions",
-}
 
 
 class MissingEntries[Tx]:
@@ -56,7 +50,7 @@ class MissingEntries[Tx]:
     async def _look_up(self, requests: Sequence[Request]) -> list[int | None]:
         """Return the time at which the ledger carried out each request, or None if it lacks the request."""
         times: list[int | None] = [None] * len(requests)
-        for kind, method in _LOOKUPS.items():
+        for kind, method in LOOKUPS.items():
             places = [place for place, request in enumerate(requests) if type(request) is kind]
             if not places:
                 continue
@@ -138,8 +132,7 @@ class MissingEntries[Tx]:
         for entry in done:
             async with self._store.transaction() as tx:
                 if await self._store.execute(tx, statements.GIVE_UP_DONE, number=entry.number) and on_lost:
-                    await result_of(on_lost(tx, replace(entry, state="lost")))
-                    await self._store.execute(tx, statements.PROBE)
+                    await self._store.run_handler(tx, on_lost, replace(entry, state="lost"))
             log.error("entry %d (%s) was done, and is now lost for good", entry.number, entry.request_id)
 
     async def _choose(

@@ -5,7 +5,7 @@ send the same entry, because the ledger carries out each id once.
 """
 
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, Final
 
 from msgspec import Struct
@@ -15,6 +15,7 @@ from raftpay import (
     Account,
     BooksRestored,
     ClientError,
+    CreateTransferResult,
     OperatorAction,
     Outcome,
     OutcomeUnknown,
@@ -27,12 +28,14 @@ from raftpay import (
 )
 from raftpay.outbox import statements
 from raftpay.outbox.binding import AnyClient, LedgerBinding
+from raftpay.outbox.dependencies import Blocker, find_blockers
 from raftpay.outbox.entries import Freeze, OutboxEntry, OutboxError, Request, State, transfers_in
+from raftpay.outbox.names import REPEAT_WITH_OTHER_WORK, name_rows
 from raftpay.outbox.recording import BatchReport, EntryAnswer, Recorder
 from raftpay.outbox.store import OutboxStore, result_of
 from raftpay.outbox.tracing import linked_to
 
-# The most entries that share a request to the ledger and a transaction.
+# The most entries that share a request to the ledger.
 BATCH: Final = 200
 RECOVERED: Final = "The ledger was recovered, and may have lost payments. A worker has yet to compare the two."
 _DEADLINE_S_MIN: Final = 0.05
@@ -42,7 +45,23 @@ _METHODS: Final[dict[type, str]] = {
     Transfer: "create_transfers",
     Transaction: "create_transactions",
 }
-_STATE_BY_ADVICE: Final[dict[str | None, State]] = {None: "done", "new_id": "declined"}
+LOOKUPS: Final[dict[type, str]] = {
+    Account: "lookup_accounts",
+    Freeze: "lookup_accounts",
+    Transfer: "lookup_transfers",
+    Transaction: "lookup_transactions",
+}
+# Only these refusals say that nothing else has paid in the request's place, and that the request itself was right.
+_DECLINED: Final = frozenset(
+    result.wire_name
+    for result in (
+        CreateTransferResult.EXCEEDS_CREDITS,
+        CreateTransferResult.EXCEEDS_DEBITS,
+        CreateTransferResult.CONDITION_NOT_MET,
+        CreateTransferResult.DEBIT_ACCOUNT_FROZEN,
+        CreateTransferResult.CREDIT_ACCOUNT_FROZEN,
+    )
+)
 _FROM_A_BALANCE: Final = int(TransferFlag.BALANCING_DEBIT | TransferFlag.BALANCING_CREDIT | TransferFlag.TAKE_REST)
 
 
@@ -53,6 +72,8 @@ class ReadRows(Struct, frozen=True):
     needed: the state of the entry that each row needs, by the row's number. It is None if that entry is gone.
     ledger_id, lineage: where to send them. Both are None if the outbox is paused, or has never reached a ledger.
     traceparents: the span that added each row, if there was one, by the row's number.
+    unnamed: the numbers of the rows that a process of version 1 has added, and that have no name yet.
+    blockers: the entry for which a head must wait, if there is one, by the head's number.
     """
 
     entries: dict[int, OutboxEntry]
@@ -61,6 +82,8 @@ class ReadRows(Struct, frozen=True):
     ledger_id: str | None
     lineage: str | None
     traceparents: dict[int, str | None]
+    unnamed: set[int]
+    blockers: dict[int, Blocker]
 
 
 class _Round(Struct, frozen=True):
@@ -100,24 +123,49 @@ class Sender[Tx]:
     async def read(self, tx: Tx, wanted: Sequence[tuple[int, str]]) -> ReadRows:
         """Read the rows with these numbers, and the first waiting row of each of these keys."""
         rows = await self._store.execute(tx, statements.READ, rows=wanted)
-        entries = {row[0]: OutboxEntry(*row[:-4]) for row in rows}
+        entries = {row[0]: OutboxEntry(*row[:-5]) for row in rows}
         heads: dict[str, OutboxEntry] = {}
         for entry in entries.values():
             if entry.state == "waiting":
                 heads.setdefault(entry.key, entry)
         ledger_id, lineage = rows[0][-2:] if rows else (None, None)
-        traceparents = {row[0]: row[-4] for row in rows}
-        return ReadRows(entries, heads, {row[0]: row[-3] for row in rows}, ledger_id, lineage, traceparents)
+        return ReadRows(
+            entries,
+            heads,
+            needed={row[0]: row[-3] for row in rows},
+            ledger_id=ledger_id,
+            lineage=lineage,
+            traceparents={row[0]: row[-4] for row in rows},
+            unnamed={row[0] for row in rows if row[-5]},
+            blockers=await find_blockers(self._store, tx, heads.values()),
+        )
 
-    async def process(self, entries: Sequence[OutboxEntry], read: ReadRows, ends_s: float) -> BatchReport:
-        """Send these heads of their keys, and record what becomes of them."""
-        with linked_to(read.traceparents[entry.number] for entry in entries):
-            return await self._process(entries, read, ends_s)
+    async def process(
+        self, entries: Sequence[OutboxEntry], read: ReadRows, ends_s: float, *, left_keys: Collection[str] = ()
+    ) -> BatchReport:
+        """Send these heads of their keys, none of which has a blocker, and record what becomes of them.
 
-    async def _process(self, entries: Sequence[OutboxEntry], read: ReadRows, ends_s: float) -> BatchReport:
-        assert read.ledger_id is not None
-        assert read.lineage is not None
+        If an entry of `left_keys` has a handler, its answer is left to the caller, in the report's `unrecorded`.
+        """
+        if unnamed := [entry.request_id for entry in entries if entry.number in read.unnamed]:
+            # Naming can take a row's handler away, so the rows are read again.
+            await name_rows(self._store, unnamed)
+            async with self._store.transaction() as tx:
+                read = await self.read(tx, [(entry.number, entry.key) for entry in entries])
+            numbers = {entry.number for entry in entries} - read.unnamed - read.blockers.keys()
+            entries = [head for head in read.heads.values() if head.number in numbers]
+        if read.ledger_id is None or read.lineage is None:
+            return BatchReport()
         round_ = _Round(read.ledger_id, read.lineage, ends_s, BatchReport())
+        with linked_to([read.traceparents[entry.number] for entry in entries]) as mark_failed:
+            await self._process(entries, read, round_, left_keys)
+            if failed := round_.report.failed:
+                mark_failed(failed[0].error.partition(":")[0])
+        return round_.report
+
+    async def _process(
+        self, entries: Sequence[OutboxEntry], read: ReadRows, round_: _Round, left_keys: Collection[str]
+    ) -> None:
         answers: list[EntryAnswer] = []
         batches: dict[type, list[tuple[OutboxEntry, Request]]] = {kind: [] for kind in (*_METHODS, Freeze)}
         for entry in entries:
@@ -132,12 +180,13 @@ class Sender[Tx]:
         for kind in _METHODS:
             if batches[kind]:
                 answers += await self._send(batches[kind], round_)
-        # Every process locks rows in the same order, so that two batches do not deadlock.
-        answers.sort(key=lambda answer: answer.entry.number)
-        await self._recorder.record(answers, round_.lineage, round_.report)
+        own: list[EntryAnswer] = []
+        for answer in answers:
+            is_left = answer.entry.handler and answer.entry.key in left_keys
+            (round_.report.unrecorded if is_left else own).append(answer)
+        await self._recorder.record(own, round_.lineage, round_.report)
         for entry, freeze in batches[Freeze]:
             await self._freeze(entry, freeze, round_)
-        return round_.report
 
     async def _writer(self, client: AnyClient, round_: _Round) -> AnyClient:
         return await self._binding.writer(client, round_.ledger_id, round_.lineage, deadline_s=round_.deadline_s)
@@ -149,7 +198,7 @@ class Sender[Tx]:
             client = await self._writer(self._binding.client, round_)
             outcomes = await create_all(client, requests, round_.deadline_s)
             return [
-                EntryAnswer(_with_outcome(entry, outcome), await _as_paid(client, request, outcome, round_.deadline_s))
+                EntryAnswer(_with_outcome(entry, outcome), await as_paid(client, request, outcome, round_.deadline_s))
                 for entry, request, outcome in zip(entries, requests, outcomes, strict=True)
             ]
         except (ClientError, OutboxError) as error:
@@ -190,6 +239,8 @@ def _try_answer_unsent(entry: OutboxEntry, needed: State | None) -> OutboxEntry 
         return replace(entry, state="done")
     if entry.result == "given_up":
         return replace(entry, state="cancelled")
+    if entry.result == REPEAT_WITH_OTHER_WORK:
+        return replace(entry, state="review")
     if needed == "done":
         return None
     # If the needed entry may once have been done, this one may have been sent already. For example, after a restore
@@ -200,12 +251,12 @@ def _try_answer_unsent(entry: OutboxEntry, needed: State | None) -> OutboxEntry 
 
 def _with_outcome(entry: OutboxEntry, outcome: Outcome[Any]) -> OutboxEntry:
     result = outcome.result if outcome.reason is None else outcome.reason
-    state = _STATE_BY_ADVICE.get(outcome.retry, "review")
+    state: State = "done" if outcome else "declined" if result.wire_name in _DECLINED else "review"
     ledger_time = outcome.timestamp if outcome else 0
     return replace(entry, state=state, result=result.wire_name, ledger_time=ledger_time, outcome=outcome)
 
 
-async def _as_paid(client: AnyClient, request: Request, outcome: Outcome[Any], deadline_s: float) -> str | None:
+async def as_paid(client: AnyClient, request: Request, outcome: Outcome[Any], deadline_s: float) -> str | None:
     """Return the request with the amounts that it moved, if they came from a balance. A repeat must move the same."""
     if not outcome or not any(int(transfer.flags) & _FROM_A_BALANCE for transfer in transfers_in(request)):
         return None

@@ -1,4 +1,4 @@
-"""The outbox's two tables, and all statements on them. They are written for PostgreSQL, and `for_sqlite` adapts them.
+"""The outbox's tables, and all statements on them. They are written for PostgreSQL, and `for_sqlite` adapts them.
 
 The tables are a stored format, whose number is `VERSION`. Times are nanoseconds since 1970. A ledger's id and a lineage
 are hexadecimal text. `raftpay_outbox` has a row for each request, and for each handler of an event:
@@ -6,9 +6,12 @@ are hexadecimal text. `raftpay_outbox` has a row for each request, and for each 
 | column | meaning |
 | --- | --- |
 | those of `ENTRY` | See OutboxEntry. `body` is what `to_json` returns, or a Freeze or a Change as JSON. |
+| name | Unique for a request: see names.py. It is NULL in a row of version 1, until a process has named that. |
+| digest | Set when a request is pruned. It then stands for the body, which is empty. |
 | needs | The number of the entry that must be done first. |
-| due_at | When a worker may take the row. It is NULL if the row is answered, or parked behind another of its key. |
-| is_blocking | Rows of this key may be parked, so whoever answers this row must wake the next one. |
+| due_at | When a worker may take the row. It is NULL if the row is answered, or parked behind another. |
+| behind | The number of the row behind which this one is parked, if that makes its account or its target. |
+| is_blocking | Rows may be parked behind this one, so whoever answers it must wake them. |
 | answered_at | When the row stopped waiting. |
 | as_paid | The request with fixed amounts, if its own amounts came from a balance. |
 | traceparent | The span that added the request, as in the W3C header of that name. It is NULL if there was none. |
@@ -16,7 +19,9 @@ are hexadecimal text. `raftpay_outbox` has a row for each request, and for each 
 | lineage | Set after a loss. Only what the ledger of this lineage says about the row may be recorded. |
 | is_missing | The ledger carried it out before a loss, and it has not been seen there since. |
 
-`raftpay_state` has a single row, which `OutboxState` in store.py describes.
+`raftpay_state` has a single row, which `OutboxState` in store.py describes. `raftpay_subscription` has a row for each
+handler of events and each kind that it wants. Version 1 lacks that table, and the columns `name`, `digest`, `behind`
+and `stalled`. A migration only adds them, and the first process of version 2 that sends anything raises the number.
 
 A transaction that writes does so in its first statement, because SQLite cannot wait for a lock that it needs later.
 A list is passed as the JSON parameter `rows`, so that each statement has one text, and the database can keep its plan.
@@ -25,7 +30,7 @@ A list is passed as the JSON parameter `rows`, so that each statement has one te
 from functools import cache
 from typing import Final
 
-VERSION: Final = 1
+VERSION: Final = 2
 # The columns with the fields of OutboxEntry.
 ENTRY: Final = """number, key, kind, request_id, body, handler, data, added_at, state, result, error, attempts,
     ledger_time"""
@@ -33,28 +38,45 @@ ENTRY: Final = """number, key, kind, request_id, body, handler, data, added_at, 
 _ROWS: Final = "jsonb_array_elements(CAST(CAST(:rows AS TEXT) AS JSONB))"
 # With `IN`, PostgreSQL would expect a hundred rows or more, and read a small table in full for a single one.
 _AMONG: Final = "= ANY (ARRAY("
+# All hosts go by the database's clock. SQLite has no clock of this precision, but it has only one host.
+_NOW: Final = "CAST(extract(epoch FROM statement_timestamp()) * 1000000000 AS BIGINT)"
+# Unlike FOR UPDATE, this does not conflict with a foreign key that refers to the row.
+_LOCKED: Final = "FOR NO KEY UPDATE"
 _NUMBER: Final = "CAST(v.value ->> 0 AS BIGINT)"
 _IS_LISTED: Final = f"number {_AMONG}SELECT {_NUMBER} FROM {_ROWS} v))"
+# These are for statements that can leave a row to whoever has locked it.
+_UNLOCKED: Final = f"SELECT number FROM raftpay_outbox WHERE {_IS_LISTED} {_LOCKED} SKIP LOCKED"
+_IS_LISTED_AND_UNLOCKED: Final = f"number {_AMONG}{_UNLOCKED}))"
+# The conditions of two partial indexes. The databases use such an index only if a statement repeats its condition.
+IS_UNNAMED: Final = "kind = 'request' AND name IS NULL"
+IS_PRUNABLE: Final = "answered_at IS NOT NULL AND digest IS NULL AND NOT (state = 'review')"
 # The first waiting row of the key in `v`. With `=`, PostgreSQL may choose the primary key, and pass all answered rows.
 _FIRST_OF_KEY: Final = """SELECT e.number FROM raftpay_outbox e
     WHERE e.answered_at IS NULL AND e.key BETWEEN v.value ->> 1 AND v.value ->> 1 ORDER BY e.key, e.number LIMIT 1"""
 # Only one transaction can move a row out of 'waiting', and only that one runs its handler.
 _MAY_ANSWER: Final = "state = 'waiting' AND COALESCE(lineage, :lineage) = :lineage"
 _NEW: Final = "added_at, due_at, state, result, error, attempts, is_blocking, is_missing"
-_NEW_VALUES: Final = ":now, :now, 'waiting', '', '', 0, FALSE, FALSE"
+_NEW_VALUES: Final = f"{_NOW}, {_NOW}, 'waiting', '', '', 0, FALSE, FALSE"
 
 
 @cache
 def for_sqlite(statement: str) -> str:
     """Return a statement in SQLite's dialect. That needs no row locks, because it has one writer at a time."""
     statement = statement.replace(_ROWS, "json_each(:rows)").replace(_AMONG, "IN (SELECT * FROM (")
-    return statement.replace(" FOR UPDATE", "").replace(" SKIP LOCKED", "")
+    statement = statement.replace(_NOW, ":now").replace("strpos(", "instr(")
+    return statement.replace(_LOCKED, "").replace(" SKIP LOCKED", "")
+
+
+# Only PostgreSQL gets this one. It holds until the end of the transaction.
+LIMIT_LOCK_WAITS: Final = "SELECT set_config('lock_timeout', :milliseconds, TRUE)"
 
 
 # The state.
 
-STATE: Final = """SELECT version, ledger_id, lineage, compared_lineage, ancestry, pause, cursor, forks, pruned_until
-    FROM raftpay_state"""
+STATE: Final = """SELECT version, ledger_id, lineage, compared_lineage, ancestry, pause, cursor, forks, pruned_until,
+    COALESCE(stalled, '') FROM raftpay_state"""
+# A process of an earlier version sends nothing from then on.
+RAISE_VERSION: Final = f"UPDATE raftpay_state SET version = {VERSION} WHERE version < {VERSION}"
 CREATE_STATE: Final = f"""INSERT INTO raftpay_state
         (id, version, ledger_id, lineage, compared_lineage, ancestry, pause, cursor, forks, pruned_until)
     VALUES (1, {VERSION}, :ledger_id, :lineage, :lineage, :ancestry, '', :cursor, '[]', 0)
@@ -63,77 +85,135 @@ FORGET_OTHER_LEDGER: Final = """UPDATE raftpay_outbox
     SET lineage = NULL, sequence = NULL, ledger_time = 0, is_missing = FALSE
     WHERE lineage IS NOT NULL OR ledger_time > 0"""
 
-# Adding and sending.
+# Adding and naming.
 
-ADD: Final = f"""INSERT INTO raftpay_outbox (key, kind, request_id, body, handler, data, needs, traceparent,
+_NAME_IN_BODY: Final = (
+    """CASE WHEN substr(body, 1, 17) = '{"type":"account"' THEN 'account ' ELSE '' END || request_id"""
+)
+
+
+def _find(columns: str) -> str:
+    """Takes pairs of a name and its id. Returns the rows that have or might get such a name, each with that name."""
+    return f"""SELECT {columns}, name FROM raftpay_outbox WHERE name {_AMONG}SELECT v.value ->> 0 FROM {_ROWS} v))
+        UNION ALL SELECT {columns}, {_NAME_IN_BODY} FROM raftpay_outbox
+        WHERE {IS_UNNAMED} AND request_id {_AMONG}SELECT v.value ->> 1 FROM {_ROWS} v))"""
+
+
+# ON CONFLICT alone would wait for a handler that is at work on the first row, and that may wait for the caller's locks.
+ADD: Final = f"""INSERT INTO raftpay_outbox (name, key, kind, request_id, body, handler, data, needs, traceparent,
         ledger_time, {_NEW})
-    VALUES (:key, :kind, :request_id, :body, :handler, :data, :needs, :traceparent, 0, {_NEW_VALUES})
+    SELECT CAST(:name AS TEXT), :key, :kind, CAST(:request_id AS TEXT), :body, :handler, :data, CAST(:needs AS BIGINT),
+        CAST(:traceparent AS TEXT), 0, {_NEW_VALUES}
+    WHERE NOT EXISTS (SELECT 1 FROM raftpay_outbox WHERE name = CAST(:name AS TEXT) OR ({IS_UNNAMED}
+        AND request_id = CAST(:request_id AS TEXT) AND {_NAME_IN_BODY} = CAST(:name AS TEXT)))
+    ON CONFLICT (name) DO NOTHING RETURNING number, added_at"""
+FIND: Final = _find(f"{ENTRY}, digest, name IS NOT NULL")
+UNNAMED: Final = f"SELECT request_id FROM raftpay_outbox WHERE {IS_UNNAMED} ORDER BY request_id LIMIT :limit"
+NAME: Final = f"""UPDATE raftpay_outbox SET name = v.value ->> 1, handler = v.value ->> 2,
+        result = CASE WHEN state = 'waiting' AND result = '' THEN v.value ->> 3 ELSE result END
+    FROM (SELECT value FROM {_ROWS}) v WHERE {_IS_LISTED_AND_UNLOCKED} AND number = {_NUMBER} AND name IS NULL
     RETURNING number"""
+
+# Sending.
+
 ONE: Final = f"SELECT {ENTRY} FROM raftpay_outbox WHERE number = :number"
 # Takes pairs of a number and a key. Returns those rows, and the first waiting row of each key. Each comes with the
 # state of the entry that it needs, and with the ledger to send it to, unless nothing may be sent.
-READ: Final = f"""SELECT {ENTRY}, traceparent,
+READ: Final = f"""SELECT {ENTRY}, {IS_UNNAMED}, traceparent,
         CASE WHEN needs IS NULL THEN 'done'
             ELSE (SELECT n.state FROM raftpay_outbox n WHERE n.number = r.needs AND n.number < r.number) END,
         s.ledger_id, s.lineage
     FROM raftpay_outbox r LEFT JOIN raftpay_state s ON s.pause = '' AND s.version = {VERSION}
     WHERE number {_AMONG}SELECT {_NUMBER} FROM {_ROWS} v UNION ALL SELECT ({_FIRST_OF_KEY}) FROM {_ROWS} v))
     ORDER BY number"""
+FIND_MAKERS: Final = _find("number, key, state")
+# The sum keeps PostgreSQL from choosing the primary key, and passing all answered rows.
+WAITING_WITH_TEXT: Final = f"""SELECT {ENTRY} FROM raftpay_outbox
+    WHERE answered_at IS NULL AND number + 0 < :number AND kind = 'request'
+        AND EXISTS (SELECT 1 FROM {_ROWS} v WHERE strpos(body, v.value ->> 0) > 0)"""
 # After a restore of the database, another row can have the number of one that is being sent. `added_at` tells.
-_IS_SAME_ROW: Final = f"{_IS_LISTED} AND number = {_NUMBER} AND added_at = CAST(v.value ->> 1 AS BIGINT)"
+_IS_SAME_ROW: Final = f"number = {_NUMBER} AND added_at = CAST(v.value ->> 1 AS BIGINT)"
 _AS_PAID: Final = "as_paid = COALESCE(v.value ->> 3, as_paid)"
 # A missing row can be answered only by setting it aside, and must then not be repeated.
 ANSWER: Final = f"""UPDATE raftpay_outbox
     SET ledger_time = CAST(v.value ->> 2 AS BIGINT), {_AS_PAID}, state = v.value ->> 4, result = v.value ->> 5,
-        error = '', answered_at = :now, due_at = NULL, is_missing = FALSE
-    FROM (SELECT value FROM {_ROWS}) v WHERE {_IS_SAME_ROW} AND {_MAY_ANSWER} RETURNING number, is_blocking"""
+        error = '', answered_at = {_NOW}, due_at = NULL, behind = NULL, is_missing = FALSE
+    FROM (SELECT value FROM {_ROWS}) v WHERE {_IS_LISTED} AND {_IS_SAME_ROW} AND {_MAY_ANSWER}
+    RETURNING number, is_blocking"""
 # A request whose handler has failed is paid all the same, so its time is stored for the comparison after a loss.
 FAIL: Final = f"""UPDATE raftpay_outbox
     SET ledger_time = COALESCE(NULLIF(ledger_time, 0), CAST(v.value ->> 2 AS BIGINT)), {_AS_PAID},
-        due_at = CAST(v.value ->> 4 AS BIGINT), error = :error, attempts = attempts + 1
-    FROM (SELECT value FROM {_ROWS}) v WHERE {_IS_SAME_ROW} AND {_MAY_ANSWER}"""
+        due_at = {_NOW} + CAST(v.value ->> 4 AS BIGINT), error = :error, attempts = attempts + 1
+    FROM (SELECT value FROM {_ROWS}) v WHERE {_IS_LISTED_AND_UNLOCKED} AND {_IS_SAME_ROW} AND {_MAY_ANSWER}
+    RETURNING number"""
 LOCK: Final = f"""UPDATE raftpay_outbox SET attempts = attempts
     WHERE number = :number AND added_at = :added_at AND {_MAY_ANSWER} RETURNING number"""
 PROBE: Final = "SELECT 1"
 
-# The worker's queue. A row that is not the first of its key is parked, so that no claim has to pass it again.
+# The worker's queue. A row that must wait for another is parked, so that no claim has to pass it again.
 
-IS_ANY_DUE: Final = "SELECT number FROM raftpay_outbox WHERE due_at <= :now ORDER BY due_at LIMIT 1"
+_IS_DUE: Final = f"due_at <= {_NOW} - :age"
+IS_ANY_DUE: Final = f"SELECT number FROM raftpay_outbox WHERE {_IS_DUE} ORDER BY due_at LIMIT 1"
 # The lease only keeps workers from doing the same work. Nothing is wrong if two of them do.
-CLAIM: Final = f"""UPDATE raftpay_outbox SET due_at = :until
-    WHERE number {_AMONG}SELECT number FROM raftpay_outbox WHERE due_at <= :now
-        ORDER BY due_at LIMIT :limit FOR UPDATE SKIP LOCKED))
+CLAIM: Final = f"""UPDATE raftpay_outbox SET due_at = {_NOW} + :lease
+    WHERE number {_AMONG}SELECT number FROM raftpay_outbox WHERE {_IS_DUE}
+        ORDER BY due_at LIMIT :limit {_LOCKED} SKIP LOCKED))
     RETURNING number, key"""
 # This locks the rows, so whoever answers one of them later sees both the mark and the parked rows.
 MARK_BLOCKING: Final = f"""UPDATE raftpay_outbox SET is_blocking = TRUE
-    WHERE number {_AMONG}SELECT number FROM raftpay_outbox WHERE {_IS_LISTED} AND state = 'waiting'
-        FOR UPDATE SKIP LOCKED))
-    RETURNING key"""
-PARK: Final = f"UPDATE raftpay_outbox SET due_at = NULL WHERE {_IS_LISTED}"
-RELEASE: Final = f"UPDATE raftpay_outbox SET due_at = :now WHERE {_IS_LISTED}"
+    WHERE {_IS_LISTED_AND_UNLOCKED} AND state = 'waiting' RETURNING number"""
+PARK: Final = f"""UPDATE raftpay_outbox SET due_at = NULL, behind = CAST(v.value ->> 1 AS BIGINT)
+    FROM (SELECT value FROM {_ROWS}) v WHERE {_IS_LISTED} AND number = {_NUMBER}"""
+RELEASE: Final = f"UPDATE raftpay_outbox SET due_at = {_NOW} WHERE {_IS_LISTED}"
 WAKE: Final = f"""UPDATE raftpay_outbox SET due_at = COALESCE(due_at, added_at), is_blocking = TRUE
-    WHERE number {_AMONG}SELECT ({_FIRST_OF_KEY} FOR UPDATE) FROM {_ROWS} v))"""
+    WHERE number {_AMONG}SELECT ({_FIRST_OF_KEY} {_LOCKED}) FROM {_ROWS} v))"""
+WAKE_BEHIND: Final = f"""UPDATE raftpay_outbox SET due_at = COALESCE(due_at, added_at), behind = NULL
+    WHERE behind IS NOT NULL AND behind {_AMONG}SELECT {_NUMBER} FROM {_ROWS} v))"""
 
 # Upkeep.
 
-BACKLOG: Final = "SELECT count(*), min(added_at) FROM raftpay_outbox WHERE answered_at IS NULL"
+BACKLOG: Final = f"SELECT count(*), {_NOW} - min(added_at) FROM raftpay_outbox WHERE answered_at IS NULL"
 FAILING: Final = f"SELECT {ENTRY} FROM raftpay_outbox WHERE error > '' ORDER BY number LIMIT 100"
-PRUNE: Final = f"""DELETE FROM raftpay_outbox
-    WHERE number {_AMONG}SELECT number FROM raftpay_outbox WHERE answered_at < :before AND NOT is_missing
-        ORDER BY answered_at LIMIT :limit FOR UPDATE SKIP LOCKED))
+COUNT_IN_REVIEW: Final = "SELECT count(*) FROM raftpay_outbox WHERE state = 'review'"
+IN_REVIEW: Final = f"""SELECT {ENTRY} FROM raftpay_outbox
+    WHERE state = 'review' AND number > :number ORDER BY number LIMIT :limit"""
+# The lineage keeps an answer from before a loss out, which the comparison would not see.
+RESOLVE: Final = f"""UPDATE raftpay_outbox
+    SET state = :state, ledger_time = :ledger_time, as_paid = CAST(:as_paid AS TEXT), answered_at = {_NOW}
+    WHERE number = :number AND state = 'review'
+        AND EXISTS (SELECT 1 FROM raftpay_state WHERE pause = '' AND lineage = :lineage {_LOCKED})
+    RETURNING number"""
+PRUNABLE: Final = f"""SELECT number, kind, CASE WHEN kind = 'request' THEN body END FROM raftpay_outbox
+    WHERE {IS_PRUNABLE} AND answered_at < {_NOW} - :keep AND NOT is_missing AND NOT ({IS_UNNAMED})
+    ORDER BY answered_at LIMIT :limit"""
+DELETE: Final = f"DELETE FROM raftpay_outbox WHERE {_IS_LISTED_AND_UNLOCKED} AND NOT is_missing RETURNING ledger_time"
+SHRINK: Final = f"""UPDATE raftpay_outbox
+    SET digest = v.value ->> 1, body = '', data = 'null', as_paid = NULL, traceparent = NULL, lineage = NULL
+    FROM (SELECT value FROM {_ROWS}) v WHERE {_IS_LISTED_AND_UNLOCKED} AND number = {_NUMBER} AND NOT is_missing
     RETURNING ledger_time"""
 NOTE_PRUNED: Final = "UPDATE raftpay_state SET pruned_until = :time WHERE pruned_until < :time"
 
-# Events.
+# Events. The statements on subscriptions take pairs of a handler and a kind.
 
-MOVE_CURSOR: Final = "UPDATE raftpay_state SET cursor = :new, forks = :forks WHERE cursor = :old RETURNING id"
+_IS_PAIR: Final = "s.handler = v.value ->> 0 AND s.kind = v.value ->> 1"
+SUBSCRIPTIONS: Final = "SELECT handler, kind FROM raftpay_subscription"
+SUBSCRIBE: Final = f"""INSERT INTO raftpay_subscription (handler, kind)
+    SELECT v.value ->> 0, v.value ->> 1 FROM {_ROWS} v
+    WHERE NOT EXISTS (SELECT 1 FROM raftpay_subscription s WHERE {_IS_PAIR})
+    ON CONFLICT DO NOTHING RETURNING handler"""
+UNSUBSCRIBE: Final = f"""DELETE FROM raftpay_subscription AS s
+    WHERE handler = :handler AND NOT EXISTS (SELECT 1 FROM {_ROWS} v WHERE {_IS_PAIR}) RETURNING kind"""
+STALL: Final = "UPDATE raftpay_state SET stalled = :stalled WHERE cursor = :cursor"
+END_STALL: Final = "UPDATE raftpay_state SET stalled = NULL"
+MOVE_CURSOR: Final = """UPDATE raftpay_state SET cursor = :new, forks = :forks, stalled = NULL
+    WHERE cursor = :old RETURNING id"""
 ADD_EVENTS: Final = f"""INSERT INTO raftpay_outbox (key, kind, request_id, body, handler, data, sequence, ledger_time,
         {_NEW})
     SELECT v.value ->> 1, 'event', v.value ->> 2, v.value ->> 3, v.value ->> 4, 'null', {_NUMBER},
         CAST(v.value ->> 5 AS BIGINT), {_NEW_VALUES}
     FROM {_ROWS} v ORDER BY {_NUMBER}"""
 _IS_LOST_EVENT: Final = "kind = 'event' AND sequence > :sequence"
-DROP_EVENTS: Final = f"""UPDATE raftpay_outbox SET state = 'lost', error = '', answered_at = :now, due_at = NULL
+DROP_EVENTS: Final = f"""UPDATE raftpay_outbox SET state = 'lost', error = '', answered_at = {_NOW}, due_at = NULL
     WHERE {_IS_LOST_EVENT} AND state = :state"""
 ADD_UNDOING: Final = f"""INSERT INTO raftpay_outbox (key, kind, request_id, body, handler, data, ledger_time, {_NEW})
     SELECT key, 'undo', request_id, body, handler, data, 0, {_NEW_VALUES}
@@ -148,7 +228,7 @@ BEGIN_COMPARISON: Final = """UPDATE raftpay_state SET compared_lineage = :lineag
     WHERE compared_lineage = :compared AND lineage = :known AND pause <> '' RETURNING id"""
 # From here on, a stalled sender cannot record an answer of the old ledger, which the comparison would not see.
 FENCE: Final = "UPDATE raftpay_outbox SET lineage = :lineage WHERE answered_at IS NULL OR is_missing"
-_WAS_PAID_SINCE: Final = "ledger_time > :since AND state IN ('waiting', 'done')"
+_WAS_PAID_SINCE: Final = "ledger_time > :since AND state IN ('waiting', 'done') AND digest IS NULL"
 # Of the freezes and unfreezes of an account, only the last should still be in effect.
 SUSPECT: Final = f"""UPDATE raftpay_outbox SET is_missing = TRUE, lineage = :lineage
     WHERE {_WAS_PAID_SINCE} AND (kind = 'request' OR number IN (

@@ -1,8 +1,11 @@
 """Runs the statements of statements.py through an adapter, and reads the outbox's state."""
 
 import logging
-from collections.abc import Awaitable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+import math
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from contextvars import ContextVar
 from inspect import isawaitable
 from typing import Any, Final, Protocol
 
@@ -15,19 +18,38 @@ from raftpay.outbox.entries import OutboxEntry, OutboxError
 type Rows = Sequence[Sequence[Any]]
 
 log: Final = logging.getLogger("raftpay.outbox")
+# The longest time for which a statement waits for a lock in PostgreSQL, unless a caller has asked to wait for longer.
+LOCK_WAIT_S: Final = 2.0
+# A caller whose time is up still gets this long to record what has happened.
+_TIME_LEFT_S_MIN: Final = 0.02
+# Inside `wait`, the monotonic time at which it must return.
+caller_ends_s: Final[ContextVar[float | None]] = ContextVar("raftpay_outbox_wait", default=None)
 
 
 class SqlAdapter[Tx](Protocol):
     """What the outbox needs from a database library. `Tx` is what handlers get, such as a session."""
 
-    def transaction(self) -> AbstractAsyncContextManager[Tx]:
-        """Begin an outermost transaction. It must see no uncommitted row, and no handler may commit it early."""
+    @property
+    def is_sqlite(self) -> bool:
+        """This is known once a transaction has begun."""
+
+    def transaction(self, busy_s: float | None) -> AbstractAsyncContextManager[Tx]:
+        """Begin an outermost transaction, which sees no uncommitted row. Give `busy_s` to `sqlite_timeout`."""
+
+    def handling(self, tx: Tx) -> AbstractAsyncContextManager[None]:
+        """Surround a handler. It cannot commit early or write elsewhere, and its callbacks fail one by one."""
 
     async def execute(self, tx: Tx, statement: str, values: Mapping[str, object]) -> Rows:
         """Run a statement with `:name` parameters, and return its rows. Raises OutboxError outside a transaction."""
 
+    def try_join(self) -> Tx | None:
+        """Return the caller's own transaction, if the library has an implicit one and that is open."""
+
     def check_may_wait(self) -> None:
-        """Raise OutboxError if the caller is known to be inside a transaction of its own."""
+        """Raise OutboxError if the outbox's own transactions would see what the caller has not committed."""
+
+    def is_short_of_connections(self) -> bool:
+        """Return whether callers who wait may be keeping connections that others need."""
 
 
 class OutboxState(Struct, frozen=True):
@@ -40,6 +62,7 @@ class OutboxState(Struct, frozen=True):
     cursor: the position in the ledger's events, or "" before the first read.
     forks: the losses that the reader of events has seen as JSON, each with its last surviving cursor and sequence.
     pruned_until: the latest ledger time of any pruned row.
+    stalled: why no events are copied, or "".
     """
 
     version: int
@@ -51,6 +74,7 @@ class OutboxState(Struct, frozen=True):
     cursor: str
     forks: str
     pruned_until: int
+    stalled: str
 
 
 async def result_of[T](value: T | Awaitable[T]) -> T:
@@ -68,16 +92,55 @@ def in_dialect(statement: str, dialect: str) -> str:
     return statements.for_sqlite(statement) if dialect == "sqlite" else statement
 
 
+@contextmanager
+def sqlite_timeout(connection: Any, busy_s: float, is_open: Callable[[], bool]) -> Iterator[None]:
+    """Let a connection of SQLite's driver wait this long for a lock, and then give it its own setting back."""
+    cursor = connection.cursor()
+    cursor.execute("PRAGMA busy_timeout")
+    ((own_ms,),) = cursor.fetchall()
+    cursor.execute(f"PRAGMA busy_timeout = {_milliseconds(busy_s)}")
+    try:
+        yield
+    finally:
+        if is_open():
+            cursor.execute(f"PRAGMA busy_timeout = {own_ms}")
+            cursor.close()
+
+
+def _milliseconds(seconds: float) -> int:
+    """Both databases take an integer of 32 bits, and to PostgreSQL 0 would mean no limit."""
+    return math.ceil(min(1000 * seconds, 2**31 - 1))
+
+
 class OutboxStore[Tx]:
     def __init__(self, adapter: SqlAdapter[Tx]) -> None:
-        self._adapter = adapter
-        self.transaction = adapter.transaction
-        self.check_may_wait = adapter.check_may_wait
+        self.adapter = adapter
+
+    @asynccontextmanager
+    async def transaction(self, lock_wait_s: float = LOCK_WAIT_S) -> AsyncIterator[Tx]:
+        """Begin a transaction in which no wait for a lock outlasts a caller of `wait`.
+
+        `lock_wait_s` is a further limit in PostgreSQL. SQLite has one lock for everything, so nothing could be done
+        instead of waiting for it.
+        """
+        ends_s = caller_ends_s.get()
+        left_s = None if ends_s is None else max(ends_s - time.monotonic(), _TIME_LEFT_S_MIN)
+        async with self.adapter.transaction(left_s) as tx:
+            if not self.adapter.is_sqlite:
+                limit_ms = _milliseconds(min(lock_wait_s, left_s or math.inf))
+                await self.execute(tx, statements.LIMIT_LOCK_WAITS, milliseconds=str(limit_ms))
+            yield tx
 
     async def execute(self, tx: Tx, statement: str, **values: object) -> Rows:
         if "rows" in values:
             values["rows"] = json_text(values["rows"])
-        return await self._adapter.execute(tx, statement, values)
+        return await self.adapter.execute(tx, statement, values | {"now": time.time_ns()})
+
+    async def run_handler[Subject](self, tx: Tx, handler: Callable[[Tx, Subject], object], subject: Subject) -> None:
+        async with self.adapter.handling(tx):
+            await result_of(handler(tx, subject))
+        # If the handler has caught an error of PostgreSQL, the commit would roll back without raising. This raises.
+        await self.execute(tx, statements.PROBE)
 
     async def run(self, statement: str, **values: object) -> Rows:
         """Run a statement in a transaction of its own."""
@@ -89,7 +152,7 @@ class OutboxStore[Tx]:
         if not (rows := await self.run(statements.STATE)):
             return None
         state = OutboxState(*rows[0])
-        if state.version != statements.VERSION:
+        if state.version > statements.VERSION:
             raise OutboxError(
                 f"the outbox's tables have version {state.version}, and this release of raftpay knows only version "
                 f"{statements.VERSION}. Upgrade raftpay in this program"
@@ -104,6 +167,5 @@ class OutboxStore[Tx]:
 
 def absent_error(number: int) -> OutboxError:
     return OutboxError(
-        f"entry {number} is not in the database. Its transaction has not been committed yet or was rolled back, or "
-        "the entry is so old that it was pruned"
+        f"entry {number} is not in the database. Its transaction has not been committed yet, or was rolled back"
     )

@@ -11,6 +11,8 @@ from tests.outbox.application import NotingApplication, create_tables
 from tests.outbox.postgres import new_database, running_postgres
 from tests.outbox.setups import SETUPS
 
+TABLES = ("raftpay_outbox", "raftpay_state", "raftpay_subscription", "handled")
+
 
 @pytest.fixture(scope="session")
 def postgres(outside_programs):
@@ -40,7 +42,7 @@ def database(setup, templates, request, tmp_path, tmp_path_factory):
         templates[setup] = url
     if server:
         with sa.create_engine(templates[setup], poolclass=sa.NullPool).begin() as connection:
-            connection.exec_driver_sql("DELETE FROM raftpay_outbox; DELETE FROM raftpay_state; DELETE FROM handled")
+            connection.exec_driver_sql("; ".join(f"DELETE FROM {table}" for table in TABLES))
         return templates[setup]
     return f"sqlite:///{shutil.copy(templates[setup].removeprefix('sqlite:///'), tmp_path)}"
 

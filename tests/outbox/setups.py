@@ -11,6 +11,9 @@ SETUPS = [
 ]
 
 
+ON_POSTGRES = pytest.mark.parametrize("setup", [setup for setup in SETUPS if setup.values[0][1] != "sqlite"])
+
+
 def only(*adapters):
     """Run a test with these adapters only."""
     return pytest.mark.parametrize("setup", [setup for setup in SETUPS if setup.values[0][0] in adapters])

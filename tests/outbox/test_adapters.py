@@ -33,9 +33,12 @@ def shape_of(engine):
     return {
         table: (
             {(each["name"], each["type"].python_type, each["nullable"]) for each in inspector.get_columns(table)},
-            {(each["name"], *each["column_names"]) for each in inspector.get_indexes(table)},
+            {
+                (each["name"], *each["column_names"], bool(each.get("unique", True)))
+                for each in (*inspector.get_indexes(table), *inspector.get_unique_constraints(table))
+            },
         )
-        for table in ("raftpay_outbox", "raftpay_state")
+        for table in ("raftpay_outbox", "raftpay_state", "raftpay_subscription")
     }
 
 
@@ -76,18 +79,21 @@ def test_alembic_writes_a_migration_that_makes_working_tables(app):
 
 
 @only("blocking", "async")
-def test_a_handler_that_commits_cannot_separate_other_entries_from_their_work(app):
+def test_a_handler_that_commits_and_then_raises_leaves_nothing(app):
     def commits(session, entry):
-        app.note(session, "committed")
+        app.note(session, "first half")
         session.commit()
+        session.connection().commit()
+        app.note(session, "second half")
+        if app.broken:
+            raise RuntimeError
 
     app.add(gift("a"), then=app.outbox.handler(app.native(commits)))
-    app.add(gift("b"))
-    app.broken.add("b")
-    assert app.work() == ["committed"]
+    app.broken.add("a")
+    assert app.work() == []
 
     app.broken.clear()
-    assert app.work() == ["committed", "b done"]
+    assert app.work() == ["first half", "second half"]
 
 
 @only("blocking", "async")
@@ -151,7 +157,7 @@ def test_a_cancelled_caller_does_not_strand_those_that_share_its_round(app):
 
 
 @only("django")
-def test_the_management_command_shows_and_sets_aside_a_failing_entry(app, monkeypatch):
+def test_the_management_command_shows_sets_aside_and_resolves_a_failing_entry(app, monkeypatch):
     def manage(*arguments):
         try:
             call_command("raftpay_outbox", *arguments, stdout=(printed := io.StringIO()))
@@ -170,6 +176,11 @@ def test_the_management_command_shows_and_sets_aside_a_failing_entry(app, monkey
         assert code == 1
         assert f"Entry {number} (a) has failed in attempt 1: RuntimeError: broken" in printed
         assert "has the state review" in manage("set-aside", str(number))[1]
+        assert manage("health") == (1, "Waiting entries: 0.\nEntries in review: 1. The command `review` lists them.\n")
+        assert manage("review")[1].split("\t")[:3] == [str(number), "a", "set_aside"]
+        assert manage("resolve", "cancelled", str(number)) == (2, "")
+        assert "has the state done" in manage("resolve", "done", str(number))[1]
+        assert "nothing that this program lacks" in manage("unsubscribe", "note")[1]
         assert manage("health") == (0, "Waiting entries: 0.\n")
         assert manage("missing") == (0, "")
         assert manage("resolve-loss", "--no-mistake")[0] == 0
@@ -209,9 +220,10 @@ def test_sqlite_without_implicit_transactions_is_accepted_only_if_the_applicatio
 @only("blocking")
 def test_a_new_ledger_for_each_test_leaves_no_thread_behind(app):
     def pay_in_a_new_ledger():
+        app.sql("DELETE FROM raftpay_outbox")
         with InMemoryClient() as client:
             app.outbox.use(client)
-            assert app.wait(app.add(gift("a"))).state == "declined"
+            assert app.wait(app.add(gift("a"))).result == "debit_account_not_found"
 
     pay_in_a_new_ledger()
     count = threading.active_count()

@@ -7,7 +7,7 @@ import pytest
 
 from raftpay import Transfer
 from tests.harness.waiting import wait_until
-from tests.outbox.setups import SETUPS
+from tests.outbox.setups import ON_POSTGRES
 
 
 def gift(id_):
@@ -49,7 +49,7 @@ def stall(app):
     may_end.set()
 
 
-def test_concurrent_waits_share_a_transaction_and_a_request(app, ledger, threads, stall):
+def test_concurrent_waits_share_a_request(app, ledger, threads, stall):
     began, may_end = stall
     entries = [app.add(gift(f"g{number}")) for number in range(8)]
     app.broken.add("g0")
@@ -61,7 +61,6 @@ def test_concurrent_waits_share_a_transaction_and_a_request(app, ledger, threads
     may_end.set()
 
     assert [each.result().state for each in (first, *others)] == ["waiting"] + ["done"] * 7
-    assert app.sql("SELECT count(DISTINCT answered_at) FROM raftpay_outbox") == [1]
     times = sorted(record.timestamp for record in ledger.lookup_transfers([f"g{number}" for number in range(1, 8)]))
     assert times[-1] - times[0] == 6
 
@@ -150,7 +149,7 @@ def test_callers_and_workers_of_several_processes_keep_the_order_of_each_key(sta
     assert [record.id for record in records] == ids
 
 
-@pytest.mark.parametrize("setup", [setup for setup in SETUPS if setup.values[0][1] != "sqlite"])
+@ON_POSTGRES
 @pytest.mark.parametrize(("conflicts", "state"), [(2, "done"), (100, "waiting")])
 def test_a_transaction_that_loses_a_conflict_is_retried_a_few_times_at_once(app, conflicts, state):
     """Above READ COMMITTED, that happens whenever a worker claims an entry that its caller is answering."""

@@ -11,10 +11,10 @@ from tests.outbox.setups import SETUPS
 
 pytestmark = pytest.mark.medium
 FILL = """WITH RECURSIVE counted(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM counted WHERE n < :count)
-    INSERT INTO raftpay_outbox (key, kind, request_id, body, handler, data, state, result, error, attempts, added_at,
-        ledger_time, is_blocking, is_missing, due_at, answered_at)
-    SELECT {key}, 'request', 'r' || n, replace(body, 'seed', 'r' || n), '', 'null', '{state}', '', '', 0, added_at + n,
-        0, FALSE, FALSE, {due_at}, {answered_at}
+    INSERT INTO raftpay_outbox (name, key, kind, request_id, body, handler, data, state, result, error, attempts,
+        added_at, ledger_time, is_blocking, is_missing, due_at, answered_at)
+    SELECT '{state}' || n, {key}, 'request', '{state}' || n, replace(body, 'seed', '{state}' || n), '', 'null',
+        '{state}', '', '', 0, added_at + n, 0, FALSE, FALSE, {due_at}, {answered_at}
     FROM counted, raftpay_outbox WHERE request_id = 'seed'"""
 ROWS_READ = """SELECT pg_stat_get_tuples_returned(CAST('raftpay_outbox' AS regclass))
     + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes WHERE relname = 'raftpay_outbox')"""

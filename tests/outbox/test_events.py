@@ -3,8 +3,8 @@
 import pytest
 
 from raftpay import Change, Transfer
-from raftpay.outbox import OutboxError
-from raftpay.outbox.events import KINDS
+from raftpay.outbox import OutboxError, events
+from raftpay.outbox.subscriptions import KINDS
 
 
 def test_each_event_is_handled_once_by_all_workers_together(start_app, ledger):
@@ -81,6 +81,63 @@ def test_a_handler_gets_the_event_as_the_client_returns_it(app, ledger):
     app.work()
 
     assert got == list(ledger.changes(follow=False, internal=False, rewinds=True))
+
+
+def test_an_old_worker_leaves_the_events_to_one_that_has_the_new_handler(start_app, ledger):
+    """The new code has only added an entry, and none of its workers has started."""
+    old, new = start_app(), start_app()
+    old.subscribe("transfer.made")
+    new.subscribe("transfer.made")
+    new.subscribe("hold.placed", name="reserve")
+    old.work()
+
+    new.add(Transfer.hold("room", "ann", "shop", 10, timeout_s=60), then=None)
+    old.work()
+    ledger.create_transfer(Transfer("later", "ann", "shop", 1))
+
+    assert old.work() == ["transfer.made top-up"]
+    assert new.work()[1:] == ["hold.placed room", "transfer.made later"]
+
+
+@pytest.mark.parametrize("kinds", [(), ("transfer.made",)], ids=["removed", "narrowed"])
+def test_events_wait_in_plain_sight_until_a_lost_handler_is_unsubscribed(start_app, ledger, monkeypatch, kinds):
+    monkeypatch.setattr(events, "_STALL_S", 0)
+    old, new = start_app(), start_app()
+    old.subscribe("transfer.made", "hold.placed", name="watch")
+    old.work()
+    new.subscribe("transfer.reversed", name="stay")
+    if kinds:
+        new.subscribe(*kinds, name="watch")
+    assert (new.work(), new.health().is_ok) == (["transfer.made top-up"], True)
+
+    ledger.create_transfer(Transfer.refund("refund", "top-up", 1))
+
+    assert (new.work()[1:], new.health().is_ok) == ([], False)
+    assert "lacks watch for hold.placed" in new.health().stalled
+    assert new(new.outbox.unsubscribe("watch")) == sorted({"transfer.made", "hold.placed"} - {*kinds})
+    assert (new.work()[1:], new.health().is_ok) == (["transfer.reversed refund"], True)
+
+
+@pytest.mark.parametrize("setup", [("blocking", "sqlite")])
+def test_an_event_that_the_database_refuses_stops_no_payment_and_shows_in_the_health(app):
+    app.subscribe("transfer.made")
+    app.add(Transfer("a", "ann", "shop", 1))
+    app.sql("CREATE TRIGGER fussy BEFORE INSERT ON raftpay_outbox BEGIN SELECT RAISE(ABORT, 'no events'); END")
+
+    with pytest.raises(Exception, match="no events"):
+        app.outbox.work()
+
+    assert (app.handled(), "no events" in app.health().stalled) == (["a done"], True)
+    app.sql("DROP TRIGGER fussy")
+    assert (app.work()[1:], app.health().is_ok) == (["transfer.made top-up", "transfer.made a"], True)
+
+
+def test_an_event_is_stored_as_ascii_which_a_database_of_any_encoding_takes(app, ledger):
+    app.subscribe("transfer.made")
+    ledger.create_transfer(Transfer("a", "ann", "shop", 1, reference="5 € 😀"))
+    app.work()
+
+    assert [body.isascii() for body in app.sql("SELECT body FROM raftpay_outbox")] == [True, True]
 
 
 def test_a_cursor_of_another_ledger_stops_the_worker(app):

@@ -1,14 +1,15 @@
 """A request reaches the ledger if and only if its transaction commits, and its handler's work is committed once."""
 
 import contextlib
-from datetime import timedelta
 from decimal import Decimal
 
 import pytest
 
-from raftpay import Account, Rejected, Transaction, Transfer, TransferFlag
+from raftpay import Account, AccountFlag, Condition, OperatorAction, Rejected, Transaction, Transfer, TransferFlag
 from raftpay.outbox import Freeze, OutboxError
 from raftpay.outbox.sending import BATCH
+
+MAKER_ONLY = TransferFlag.PENDING | TransferFlag.MAKER_ONLY
 
 
 def pay(id_, amount=10):
@@ -64,6 +65,31 @@ def test_each_outcome_has_its_state(app, ledger):
     assert app.work() == ["too-much declined", "taken review", "ben done", "split done"]
     results = [app.wait(entry).result for entry in entries]
     assert results == ["exceeds_credits", "exists_with_different_amount", "created", "created"]
+
+
+def test_only_funds_limits_conditions_and_freezes_decline(app, ledger):
+    loan = Account("loan", "EUR", flags=AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
+    ledger.create_accounts([loan, Account("ice", "EUR")]).raise_for_refusal()
+    ledger.operate(OperatorAction.FREEZE, "ice")
+    ledger.create_transfers([Transfer.hold("room", "ann", "shop", 5, timeout_s=0), Transfer.capture("bill", "room")])
+    declined = {
+        "exceeds_credits": pay("a", 101),
+        "exceeds_debits": Transfer("b", "bank", "loan", 1),
+        "condition_not_met": Transaction("c", [pay("")], [Condition("ann", balance_min=100)]),
+        "debit_account_frozen": Transfer("d", "ice", "shop", 1),
+        "credit_account_frozen": Transaction("e", [Transfer("", "bank", "ice", 1)]),
+    }
+    in_review = {
+        "pending_transfer_already_posted": Transaction("f", [Transfer.capture("", "room")]),
+        "amount_invalid": Transaction("g", [pay("", -1)]),
+        "credit_account_not_found": Transfer("h", "bank", "nobody", 1),
+        "exceeds_reversible_amount": Transfer.refund("i", "bill", 6),
+    }
+
+    entries = [app.wait(app.add(request)) for request in (declined | in_review).values()]
+
+    expected = dict.fromkeys(declined, "declined") | dict.fromkeys(in_review, "review")
+    assert {entry.result: entry.state for entry in entries} == expected
 
 
 @pytest.mark.parametrize("fault", ["lose_next_reply", "lose_next_request", "refuse_next_request"])
@@ -223,21 +249,6 @@ def test_an_amount_that_came_from_a_balance_is_stored_for_a_repeat(app):
     assert fixed is None
 
 
-def test_answered_entries_are_pruned_and_waiting_ones_stay(start_app):
-    app = start_app()
-    app.broken.add("b")
-    old = app.wait(app.add(pay("a")))
-    app.wait(app.add(pay("b")))
-
-    start_app().work()
-    assert app.sql("SELECT count(*) FROM raftpay_outbox") == [2]
-
-    app.add(pay("c"))
-    start_app(keep=timedelta(0)).work()
-    assert app.sql("SELECT request_id FROM raftpay_outbox") == ["c"]
-    assert app.sql("SELECT pruned_until FROM raftpay_state")[0] > old.ledger_time
-
-
 def test_a_restore_of_the_database_pays_nothing_twice(app, ledger):
     """The backup has one order that waited, and lacks another, which the customer then places again."""
     waited = app.add(pay("order-1"))
@@ -275,9 +286,9 @@ def test_a_restore_of_the_database_does_not_cancel_what_was_paid_after_a_hold_th
 def test_tables_of_a_later_release_are_left_alone(app, ledger):
     app.work()
     entry = app.add(pay("a"))
-    app.sql("UPDATE raftpay_state SET version = 2")
+    app.sql("UPDATE raftpay_state SET version = 3")
 
-    with pytest.raises(OutboxError, match=r"version 2.*Upgrade raftpay"):
+    with pytest.raises(OutboxError, match=r"version 3.*Upgrade raftpay"):
         app.work()
     assert (app.wait(entry).state, paid(ledger)) == ("waiting", 0)
 
@@ -291,6 +302,10 @@ def test_what_can_never_be_sent_is_refused_while_the_transaction_can_roll_back(a
         (pay("a", Decimal("1.50")), {}, Rejected, "amount"),
         (Transfer("a", "ann", "shop", 1, flags=TransferFlag.LINKED), {}, OutboxError, "Add a Transaction"),
         (Transfer("a", "ann", "shop", 1, flags=TransferFlag.IMPORTED), {}, OutboxError, "IMPORTED"),
+        (Transfer("a", "ann", "shop", 1, flags=MAKER_ONLY), {}, OutboxError, "no MAKER_ONLY hold"),
+        (Transaction("a", [Transfer("", "ann", "shop", 1, flags=MAKER_ONLY)]), {}, OutboxError, "no MAKER_ONLY hold"),
+        (pay("a b"), {"key": "k"}, OutboxError, "id: found 'a b'"),
+        (pay(""), {"key": "k"}, OutboxError, "id: found ''"),
         (Freeze(17), {}, OutboxError, "id of an account"),
         (Freeze("ann", only="debit"), {}, OutboxError, 'expected "debits" or "credits"'),
         (Freeze("ann", frozen=False, reason="paid"), {}, OutboxError, "another action than a freeze"),

@@ -21,6 +21,27 @@ def test_a_payment_is_made_within_a_span_that_links_to_the_one_that_added_it(app
     (checkout,), (sending,), (call,) = map(spans, ("checkout", "process raftpay_outbox", "create_transfers"))
     assert [link.context.span_id for link in sending.links] == [checkout.context.span_id]
     assert call.parent == sending.context
+    assert (sending.attributes["messaging.batch.message_count"], sending.status.is_ok) == (2, True)
+
+
+def test_a_failed_handler_marks_the_span(app, spans):
+    add_in_a_span(app, "a")
+    app.broken.add("a")
+
+    app.work()
+
+    (sending,) = spans("process raftpay_outbox")
+    assert (sending.attributes["error.type"], sending.status.is_ok) == ("RuntimeError", False)
+
+
+def test_an_idle_worker_makes_no_span(app, spans):
+    app.subscribe("hold.expired")
+
+    app.work()
+
+    assert spans("changes") + spans("lineage") == []
+    app(app.client.changes_page())
+    assert len(spans("changes")) == 1
 
 
 @only("blocking")

@@ -1,0 +1,88 @@
+"""Brings the tables of the outbox to version 2. The outbox itself names the rows of version 1 (names.py)."""
+
+from django.db import migrations, models
+
+
+class Migration(migrations.Migration):
+    dependencies = [
+        ("raftpay", "0001_initial"),
+    ]
+
+    operations = [
+        migrations.CreateModel(
+            name="SubscriptionRow",
+            fields=[
+                (
+                    "pk",
+                    models.CompositePrimaryKey(
+                        "handler", "kind", blank=True, editable=False, primary_key=True, serialize=False
+                    ),
+                ),
+                ("handler", models.TextField()),
+                ("kind", models.TextField()),
+            ],
+            options={
+                "db_table": "raftpay_subscription",
+            },
+        ),
+        migrations.RemoveIndex(
+            model_name="entryrow",
+            name="raftpay_outbox_answered",
+        ),
+        migrations.AddField(
+            model_name="entryrow",
+            name="behind",
+            field=models.BigIntegerField(null=True),
+        ),
+        migrations.AddField(
+            model_name="entryrow",
+            name="digest",
+            field=models.TextField(null=True),
+        ),
+        migrations.AddField(
+            model_name="entryrow",
+            name="name",
+            field=models.TextField(null=True),
+        ),
+        migrations.AddField(
+            model_name="staterow",
+            name="stalled",
+            field=models.TextField(null=True),
+        ),
+        migrations.AddIndex(
+            model_name="entryrow",
+            index=models.Index(
+                condition=models.Q(("kind", "request"), ("name__isnull", True)),
+                fields=["request_id"],
+                name="raftpay_outbox_unnamed",
+            ),
+        ),
+        migrations.AddIndex(
+            model_name="entryrow",
+            index=models.Index(
+                condition=models.Q(("behind__isnull", False)), fields=["behind"], name="raftpay_outbox_behind"
+            ),
+        ),
+        migrations.AddIndex(
+            model_name="entryrow",
+            index=models.Index(
+                condition=models.Q(("state", "review")), fields=["number"], name="raftpay_outbox_review"
+            ),
+        ),
+        migrations.AddIndex(
+            model_name="entryrow",
+            index=models.Index(
+                condition=models.Q(
+                    ("answered_at__isnull", False),
+                    ("digest__isnull", True),
+                    models.Q(("state", "review"), _negated=True),
+                ),
+                fields=["answered_at"],
+                name="raftpay_outbox_prunable",
+            ),
+        ),
+        migrations.AddConstraint(
+            model_name="entryrow",
+            constraint=models.UniqueConstraint(fields=("name",), name="raftpay_outbox_name"),
+        ),
+    ]
