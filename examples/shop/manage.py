@@ -7,9 +7,9 @@ and run this in its folder. `python manage.py test store` runs its tests against
     python manage.py migrate --run-syncdb
     python manage.py runserver &
     python manage.py raftpay_outbox run &
-    curl -d customer=ann -d cents=5000 http://127.0.0.1:8000/top-ups
-    curl -d customer=ann -d cents=1999 http://127.0.0.1:8000/orders
-    curl -X POST http://127.0.0.1:8000/orders/ID/ship
+    curl -d id=top-up-1 -d customer=ann -d cents=5000 http://127.0.0.1:8000/top-ups
+    curl -d id=order-1 -d customer=ann -d cents=1999 http://127.0.0.1:8000/orders
+    curl -X POST http://127.0.0.1:8000/orders/order-1/ship
 """
 
 import os

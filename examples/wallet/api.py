@@ -67,7 +67,7 @@ def is_over_the_limit(entry: OutboxEntry) -> bool:
 
 
 async def add_step(db: AsyncSession, order: Order, request: Request, state: str) -> OutboxEntry:
-    # A customer's requests keep their order, so none overtakes the opening of the accounts, a top-up or a freeze.
+    # A customer's requests keep their order, so none overtakes a top-up or a freeze.
     return await outbox.add(db, request, key=order.customer, then=settle, data={"order": order.id, "state": state})
 
 
@@ -140,14 +140,15 @@ async def bank_answers(id_: Name, body: BankAnswer, response: Response) -> dict[
             raise HTTPException(503, "An earlier step of this withdrawal is not booked yet.")
         known_in = {"success": ["paid", "returned"], "failure": ["failed"], "return": ["returned"]}[body.answer]
         if order.state not in known_in:
-            order.state = "waiting"
             if body.answer == "failure":
-                failed = await add_step(db, order, books.withdrawal_failed(id_), "failed")
-                await outbox.add(db, books.allowance_back(id_), needs=failed)
+                step = await add_step(db, order, books.withdrawal_failed(id_), "failed")
+                await outbox.add(db, books.allowance_back(id_), needs=step)
             else:
-                await add_step(db, order, books.withdrawal_paid(id_), "paid")
+                step = await add_step(db, order, books.withdrawal_paid(id_), "paid")
             if body.answer == "return":
-                await add_step(db, order, books.withdrawal_returned(id_), "returned")
+                step = await add_step(db, order, books.withdrawal_returned(id_), "returned")
+            if step.state == "waiting":  # A step that was added before may have its outcome already.
+                order.state = "waiting"
     return await outcome_of(order, response)
 
 

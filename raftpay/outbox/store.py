@@ -18,7 +18,7 @@ from raftpay.outbox.entries import OutboxEntry, OutboxError
 type Rows = Sequence[Sequence[Any]]
 
 log: Final = logging.getLogger("raftpay.outbox")
-# The longest time for which a statement waits for a lock in PostgreSQL, unless a caller has asked to wait for longer.
+# How long a statement waits for a lock in PostgreSQL, unless its transaction has another limit.
 LOCK_WAIT_S: Final = 2.0
 # A caller whose time is up still gets this long to record what has happened.
 _TIME_LEFT_S_MIN: Final = 0.02

@@ -25,7 +25,7 @@ from raftpay.outbox.dependencies import Blocker
 from raftpay.outbox.entries import OutboxEntry
 from raftpay.outbox.recording import BatchReport, EntryAnswer, Recorder, is_outage
 from raftpay.outbox.sending import BATCH, ReadRows, Sender
-from raftpay.outbox.store import OutboxStore, absent_error, caller_ends_s, log, result_of
+from raftpay.outbox.store import LOCK_WAIT_S, OutboxStore, absent_error, caller_ends_s, log, result_of
 
 _OUTAGE_PAUSE_S: Final = 0.1
 # The pause of a caller whose entry another process is answering.
@@ -291,14 +291,16 @@ class SharedWaits[Tx]:
         return bool(report.unreached)
 
     async def _record(self, waiter: _Waiter, hand_over: _HandOver) -> None:
+        """A handler that waits for a lock keeps its other locks meanwhile, so it lets go of them now and then."""
         report = BatchReport()
         try:
-            await self._recorder.record_one(hand_over.answer, hand_over.lineage, report, math.inf)
+            await self._recorder.record_one(hand_over.answer, hand_over.lineage, report, LOCK_WAIT_S)
         except Exception as error:  # noqa: BLE001 - the entry is committed, so its caller must not think it failed
             log.warning("an entry keeps waiting: %s", error, exc_info=True)
             waiter.is_finished = True
         else:
             waiter.take_report(hand_over.answer.entry, report)
+            waiter.is_finished &= not report.has_met_lock
 
 
 def _by_head(queue: _Queue, waiters: list[_Waiter], read: ReadRows) -> dict[str, list[_Waiter]]:

@@ -51,15 +51,15 @@ def drain():
 
 
 call_command("migrate", run_syncdb=True, verbosity=0)
-customers = [top_up(name, 10_000) for name in ("ann", "ben")]
-orders = [place_order(customers[number % 2], rng.randint(10, 2500)) for number in range(24)]
+customers = [top_up(name, name, 10_000) for name in ("ann", "ben")]
+orders = [place_order(f"o{number}", customers[number % 2], rng.randint(10, 2500)) for number in range(24)]
 crashes = drain()
 for order in orders[2:]:
     rng.choice([order.ship, order.ship, order.ship, order.cancel])()
 print("busy", flush=True)
 crashes += drain()
 for order in orders[::3]:
-    order.refund()
+    order.refund(1)
 crashes += drain()
 results = list(EntryRow.objects.values_list("result", flat=True))
 print(json.dumps({"crashes": crashes, "results": results, "orders": list(Order.objects.values())}))

@@ -55,11 +55,15 @@ def test_no_payment_is_lost_or_doubled(outside_programs, own_cluster, tmp_path):
             workers.add(reply.headers["Worker"])
             return json.load(reply)
 
+    def post_twice(path, form=None):
+        ask("POST", path, form)
+        return ask("POST", path, form)
+
     def buy(name):
-        ask("POST", "/top-ups", f"customer={name}&cents={TOP_UP}")
+        post_twice("/top-ups", f"id={name}&customer={name}&cents={TOP_UP}")
         while not is_over.is_set():
-            order = ask("POST", "/orders", f"customer={name}&cents={PRICE}")["id"]
-            ask("POST", f"/orders/{order}/ship")
+            order = post_twice("/orders", f"id={name}-{shipped[name]}&customer={name}&cents={PRICE}")["id"]
+            post_twice(f"/orders/{order}/ship")
             assert ask("GET", f"/orders/{order}")["state"] == "paid"
             shipped[name] += 1
 

@@ -27,11 +27,16 @@ class Wallet:
 
     async def put(self, path, amount, **more):
         body = {"customer": "ann", "amount": amount, "currency": "EUR", **more}
-        order = (await self.http.put(path, json=body)).json()
+        # As a caller does whose reply is lost.
+        order, again = [(await self.http.put(path, json=body)).json() for _ in range(2)]
+        assert order == again
         return f"{order['state']} {order['reason']}".strip()
 
     async def bank(self, id_, answer):
-        return (await self.http.post(f"/withdrawals/{id_}/bank", json={"answer": answer})).json()["state"]
+        path = f"/withdrawals/{id_}/bank"
+        order, again = [(await self.http.post(path, json={"answer": answer})).json() for _ in range(2)]
+        assert order == again
+        return order["state"]
 
     async def freeze(self):
         assert (await self.http.put("/customers/ann/freeze", json={"reason": "fraud review"})).status_code == 202

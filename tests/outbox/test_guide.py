@@ -16,6 +16,14 @@ from raftpay.testing import InMemoryClient
 from tests.docs.manual import block
 
 pytestmark = pytest.mark.medium
+ADD_WRONG = """
+async def add_wrong():
+    async with sessions.begin() as db:
+        entry = await outbox.add(db, Transfer("wrong", "nobody", "sales", 1))
+    await outbox.wait(entry, 60)
+    await outbox.close()
+    await sessions.kw["bind"].dispose()
+"""
 DJANGO_MODEL = """from django.db import models
 
 
@@ -31,7 +39,9 @@ from raftpay import Account, Transfer
 from shop.models import Order
 from shop.views import outbox, place_order
 
-print(place_order(RequestFactory().post("/"), 1999).content.decode())
+replies = [place_order(RequestFactory().put("/"), "django-1", cents) for cents in (1999, 1999, 1)]
+assert [reply.status_code for reply in replies] == [200, 200, 409]
+print(replies[1].content.decode())
 {events}
 db = "default"
 with transaction.atomic():
@@ -98,13 +108,17 @@ def test_after_a_partial_refund_the_guide_refunds_the_rest_leg_by_leg():
 
 def test_a_fastapi_project_pays(folder):
     (folder / "db.py").write_text(block("outbox-fastapi-db"))
-    (folder / "main.py").write_text(block("outbox-fastapi"))
     (port,) = free_ports(1)
     start = block("outbox-fastapi-run", ("main:app", f"main:app --port {port}"), ("8000", str(port)))
+    again = start.splitlines()[-1] + "\n"
+    review = "python -c 'import asyncio, main; asyncio.run(main.add_wrong())'\n" + block("outbox-review", ("17", "2"))
+    (folder / "main.py").write_text(block("outbox-fastapi") + ADD_WRONG)
 
-    printed = shell(start + block("outbox-health"), folder)
+    printed = shell(start + again + review + block("outbox-health") + "raftpay history sales\n", folder)
 
-    assert '"state":"done"' in printed
+    assert printed.count('"state":"done"') == 2
+    assert "39.98" not in printed
+    assert "2\twrong\tdebit_account_not_found" in printed
     assert "Waiting entries: 0." in printed
     assert "Traceback" not in printed
 

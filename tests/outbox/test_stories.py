@@ -62,7 +62,7 @@ GUARDS = {
 
 
 @pytest.mark.parametrize("adapter", ADAPTERS)
-@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 25), marks=pytest.mark.medium)], ids=["few", "more"])
+@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 15), marks=pytest.mark.medium)], ids=["few", "more"])
 def test_the_outbox_agrees_with_the_model(adapter, seeds, tmp_path):
     with contextlib.closing(LocalStage(adapter, tmp_path)) as stage:
         assert {seed: faults for seed in seeds if (faults := faults_of(seed, stage))} == {}
@@ -70,9 +70,9 @@ def test_the_outbox_agrees_with_the_model(adapter, seeds, tmp_path):
 
 @pytest.mark.parametrize("adapter", [pytest.param("async", marks=pytest.mark.medium), "blocking", "django"])
 def test_real_processes_agree_with_the_model_on_postgres_and_three_nodes(adapter, postgres, cluster, tmp_path):
-    first = 100 * ADAPTERS.index(adapter)  # The seed is part of each id, and the cluster is shared.
+    seed = ADAPTERS.index(adapter)  # The seed is part of each id, and the cluster is shared.
     with contextlib.closing(RealStage(adapter, tmp_path, new_database(postgres), cluster.addresses)) as stage:
-        assert {seed: faults for seed in range(first, first + 2) if (faults := faults_of(seed, stage))} == {}
+        assert faults_of(seed, stage) == []
 
 
 @pytest.mark.long

@@ -84,7 +84,14 @@ def _outbox() -> Iterator[str]:
     yield from ("## raftpay.outbox.django", *_class(DjangoOutbox, frozenset(dir(Outbox))))
     yield "It has the same methods. `add` takes the alias of the database in place of a session, and handlers get it."
     yield "## raftpay.outbox"
-    for kind in (outbox.OutboxOptions, outbox.OutboxEntry, outbox.Freeze, outbox.Health, outbox.OutboxError):
+    for kind in (
+        outbox.OutboxOptions,
+        outbox.OutboxEntry,
+        outbox.Freeze,
+        outbox.Health,
+        outbox.OutboxError,
+        outbox.IdTaken,
+    ):
         yield from _class(kind)
 
 

@@ -2,7 +2,7 @@
 
 from django.db import models, transaction
 
-from raftpay import Account, AccountFlag, Transaction, Transfer, new_id
+from raftpay import Account, AccountFlag, Transaction, Transfer
 from raftpay.outbox.django import Outbox
 
 outbox = Outbox()
@@ -27,7 +27,7 @@ class Customer(models.Model):
 
 
 class Order(models.Model):
-    # Ledger ids are made from this id. A counter would be reused after a restore of the database.
+    # The caller chooses this id, so that it can send its request again. The ledger's ids are made from it.
     id = models.CharField(primary_key=True, max_length=36)
     customer = models.ForeignKey(Customer, models.PROTECT)
     cents = models.PositiveIntegerField()
@@ -41,40 +41,42 @@ class Order(models.Model):
     def cancel(self):
         return self._begin("cancel", "reserved", Transfer.void(f"{self.id}:cancel", f"{self.id}:hold"))
 
-    def refund(self):
-        # A refusal spends an id, and a refund may be tried again, so each attempt gets an id of its own.
-        request = Transaction(f"{self.id}:refund:{new_id()[-12:]}", reverses=f"{self.id}:ship")
+    def refund(self, attempt):
+        # A refusal spends an id, so the caller numbers its attempts.
+        request = Transaction(f"{self.id}:refund:{attempt}", reverses=f"{self.id}:ship")
         return self._begin("refund", "paid", request)
 
     @transaction.atomic
     def _begin(self, step, state, request):
-        """Ask the ledger for the step if the order is in `state`, and return whether it was."""
-        is_allowed = bool(Order.objects.filter(id=self.id, state=state).update(state=STEPS[step][0]))
-        if is_allowed:
-            outbox.add("default", request, then=finish_step, data={"order": self.id, "step": step})
-        return is_allowed
+        """Ask the ledger for the step if the order is in `state`. Return whether it was asked, now or before."""
+        order = Order.objects.select_for_update().get(id=self.id)
+        if outbox.get(request.id):
+            return True
+        if order.state != state:
+            return False
+        order.state = STEPS[step][0]
+        order.save()
+        outbox.add("default", request, then=finish_step, data={"order": self.id, "step": step})
+        return True
 
 
 @transaction.atomic
-def top_up(name, cents):
-    customer, is_new = Customer.objects.get_or_create(name=name)
-    requests = [Transfer(new_id(), "shop:bank", customer.wallet, cents)]
-    if is_new:
-        # From the second customer on, the ledger answers `exists` for the shop's own accounts.
-        own = [Account(account, "EUR") for account in ("shop:bank", "shop:sales", "shop:fees")]
-        requests = [*own, Account(customer.wallet, "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS), *requests]
-    for request in requests:
-        # With one key, the money does not overtake its accounts, and no order overtakes the money.
-        outbox.add("default", request, key=customer.wallet)
+def top_up(top_up_id, name, cents):
+    customer, _ = Customer.objects.get_or_create(name=name)
+    # The outbox takes each of these only once, and lets no payment overtake its accounts.
+    for account in ("shop:bank", "shop:sales", "shop:fees"):
+        outbox.add("default", Account(account, "EUR"))
+    outbox.add("default", Account(customer.wallet, "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS))
+    # With the wallet as the key, no order overtakes the money.
+    outbox.add("default", Transfer(f"{top_up_id}:top-up", "shop:bank", customer.wallet, cents), key=customer.wallet)
     return customer
 
 
 @transaction.atomic
-def place_order(customer, cents):
-    order = Order.objects.create(id=new_id(), customer=customer, cents=cents)
-    hold = Transfer.hold(f"{order.id}:hold", customer.wallet, "shop:sales", cents, timeout_s=HOLD_S)
-    outbox.add("default", hold, key=customer.wallet, then=finish_step, data={"order": order.id, "step": "hold"})
-    return order
+def place_order(order_id, customer, cents):
+    hold = Transfer.hold(f"{order_id}:hold", customer.wallet, "shop:sales", cents, timeout_s=HOLD_S)
+    outbox.add("default", hold, key=customer.wallet, then=finish_step, data={"order": order_id, "step": "hold"})
+    return Order.objects.get_or_create(id=order_id, defaults={"customer": customer, "cents": cents})[0]
 
 
 @outbox.handler

@@ -3,7 +3,7 @@
 from django.test import TestCase
 
 from raftpay.testing import InMemoryClient
-from store.models import HOLD_S, Order, outbox, place_order, top_up
+from store.models import HOLD_S, Customer, Order, outbox, place_order
 
 
 def run_worker():
@@ -16,7 +16,14 @@ class OrderTests(TestCase):
         self.ledger = self.enterContext(InMemoryClient())
         outbox.use(self.ledger)
         self.addCleanup(outbox.close)
-        self.ann = top_up("ann", 5000)
+        self.post("/top-ups", id="top-up-1", customer="ann", cents=5000)
+        self.ann = Customer.objects.get(name="ann")
+
+    def post(self, path, **form):
+        """Send the request twice, as a caller does whose reply is lost."""
+        first, second = (self.client.post(path, form).status_code for _ in range(2))
+        assert first == second
+        return first
 
     def state(self, order):
         run_worker()
@@ -26,33 +33,35 @@ class OrderTests(TestCase):
         return self.ledger.lookup_accounts([self.ann.wallet])[0].available
 
     def test_an_order_is_paid_and_refunded(self):
-        order = Order(id=self.client.post("/orders", {"customer": "ann", "cents": 2000}).json()["id"])
+        assert self.post("/orders", id="order-1", customer="ann", cents=2000) == 202
+        assert self.post("/orders", id="order-1", customer="ann", cents=1) == 409
+        order = Order(id="order-1")
         assert (self.state(order), self.available()) == ("reserved", 3000)
-        assert self.client.post(f"/orders/{order.id}/ship").status_code == 202
-        assert self.client.post(f"/orders/{order.id}/cancel").status_code == 409
+        assert self.post("/orders/order-1/ship") == 202
+        assert self.post("/orders/order-1/cancel") == 409
         assert self.state(order) == "paid"
-        assert self.client.post(f"/orders/{order.id}/refund").status_code == 202
+        assert self.post("/orders/order-1/refund/1") == 202
         assert (self.state(order), self.available()) == ("refunded", 5000)
 
     def test_an_order_without_funds_is_declined(self):
-        assert self.state(place_order(self.ann, 5001)) == "declined"
+        assert self.state(place_order("order-1", self.ann, 5001)) == "declined"
 
     def test_an_order_whose_id_has_another_hold_is_not_declined(self):
         run_worker()
-        order = place_order(self.ann, 2000)
+        order = place_order("order-1", self.ann, 2000)
         self.ledger.hold(f"{order.id}:hold", self.ann.wallet, "shop:sales", 2000, timeout_s=60)
         assert (self.state(order), self.available()) == ("review", 3000)
 
     def test_a_lost_reply_reserves_once(self):
         run_worker()
-        order = place_order(self.ann, 2000)
+        order = place_order("order-1", self.ann, 2000)
         self.ledger.lose_next_reply()
         with self.assertLogs("raftpay.outbox"):
             outbox.flush(self.ann.wallet)
         assert (self.state(order), self.available()) == ("reserved", 3000)
 
     def test_an_order_expires_with_its_hold(self):
-        order = place_order(self.ann, 2000)
+        order = place_order("order-1", self.ann, 2000)
         run_worker()
         self.ledger.advance(HOLD_S)
         assert (self.state(order), self.available()) == ("expired", 5000)

@@ -104,6 +104,7 @@ class Model:
                     self.callbacks[id_] += 1
                 case "failing_callback":
                     self.failed_callbacks += 1
+                    self.callbacks[id_] += 1
                 case "follow_up" | "bonus":
                     self.add(follow_up_of(order, action, self.prefix))
                 case _:

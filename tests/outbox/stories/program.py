@@ -138,6 +138,7 @@ class Program:
                     await self._call(db, "on_commit", partial(self._host.trace, id_))
                 case "failing_callback":
                     await self._call(db, "on_commit", fail)
+                    await self._call(db, "on_commit", partial(self._host.trace, id_))
                 case "follow_up" | "bonus":
                     await self._add(db, follow_up_of(Order(entry.request, customer=customer), action, self._prefix))
                 case _:
