@@ -52,7 +52,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: gateway
-          image: raftpay:0.14.0
+          image: raftpay:0.15.0
           args:
             - serve
             - --listen=0.0.0.0:7300

@@ -50,7 +50,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: relay
-          image: raftpay:0.14.0
+          image: raftpay:0.15.0
           args:
             - relay
             - run

@@ -33,7 +33,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: verify
-              image: raftpay:0.14.0
+              image: raftpay:0.15.0
               args: [backup, verify, "--from=$(TARGET)", --identity=/etc/raftpay-verify/backup.identity]
               envFrom:
                 - secretRef: {name: raftpay-verify}

@@ -71,7 +71,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: raftpay
-          image: raftpay:0.14.0
+          image: raftpay:0.15.0
           # The probes need this port, also with a cluster file that has none.
           args: [node, run, --name, $(RAFTPAY_NODE), --metrics, "0.0.0.0:9701"]
           env:

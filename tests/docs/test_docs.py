@@ -37,7 +37,7 @@ SOURCES: Final = [
     *(path for path in (ROOT / "deploy").rglob("*") if path.is_file()),
     ROOT / "cluster.example.toml",
 ]
-# The alerts of 0.13.0 link to these, besides the headings of health conditions.
+# The alerts of 0.14.0 link to these, besides the headings of health conditions.
 RELEASED_LINKS: Final = [
     "docs/runbook.md#a-log-entry-cannot-be-applied",
     "docs/runbook.md#a-quota-is-full",
@@ -45,6 +45,7 @@ RELEASED_LINKS: Final = [
     "docs/runbook.md#ledger_closed-ledger_unopened-and-writes_not_admitted",
     "docs/runbook.md#no_quorum",
     "docs/runbook.md#payments_refused",
+    "docs/runbook.md#takeover_unfinished",
     "docs/runbook.md#the-log-has-forked",
 ]
 # A message may name a section by its title.

@@ -46,7 +46,7 @@ def renew(node: str) -> str:
 
 
 def _release(version: str) -> tuple[str, str]:
-    return "release=0.14.0", f"release={version}"
+    return "release=0.15.0", f"release={version}"
 
 
 def install_release(version: str) -> str:
