@@ -97,13 +97,12 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
     unused_count: Count = 0
     # None from a node that is repairing its log.
     outline: LogOutline | None = None
-    # This one only keeps the positions of the later fields.
+    # These two only keep the positions of the later fields.
     another_unused_flag: bool = False
-    # Always True, because 0.13.0 refuses a peer that lacks it.
-    knows_lead_requests: bool = True
+    third_unused_flag: bool = False
     # The members whose logs have forked from the sender's, each with an index from which the logs differ.
     forked_members: dict[str, Count] = {}
-    # The sender's release, such as "0.13.0", by which a later release can refuse it. Older ones leave this empty.
+    # The sender's release, such as "0.14.0", by which a later release can refuse it. Older ones leave this empty.
     release: str = ""
 
 

@@ -481,13 +481,21 @@ async def wait_hung_up(reader: asyncio.StreamReader, writer: asyncio.StreamWrite
     writer.close()
 
 
-async def test_a_member_of_a_release_that_is_too_old_is_refused_and_the_operator_is_told() -> None:
+@pytest.mark.parametrize("release", ["", "0.13.0", "0.9.0", "unknown"])
+async def test_a_member_of_a_release_that_is_too_old_is_refused_and_the_operator_is_told(release: str) -> None:
     async with running_peers(started=1) as peers:
-        reply, *stream = await greet(peers[0], structs.replace(hello_from("n2", "n1"), release=""))
+        reply, *stream = await greet(peers[0], structs.replace(hello_from("n2", "n1"), release=release))
         await wait_hung_up(*stream)
 
-        assert reply.refusal.startswith("n2 runs a release before 0.13.0")
+        assert reply.refusal.startswith("n2 runs a release before 0.14.0")
         assert version_problem(peers[0].transport.refusal()) == reply.refusal
+
+
+@pytest.mark.parametrize("release", ["0.14.0", "0.14.1", "0.100.0", "1.0.0rc1"])
+def test_a_member_of_the_last_release_or_a_later_one_is_accepted(release: str) -> None:
+    hello = structs.replace(hello_from("n2", "n1"), release=release)
+
+    assert transport.refusal(hello_from("n1", "n2"), hello, {"n2"}) == ""
 
 
 @pytest.mark.parametrize(("theirs", "age"), [(3, "an older"), (5, "a newer")])

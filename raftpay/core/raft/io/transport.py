@@ -51,9 +51,12 @@ REFUSED_MAX: Final = 100
 # within _NEW_CONNECTION_S.
 REPLACEMENTS_MAX: Final = 5
 _NEW_CONNECTION_S: Final = 10.0
+# The major and minor number of the oldest release that may be a peer.
+_RELEASE_MIN: Final = (0, 14)
+_RELEASE: Final = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.")
 # These two texts mark a refusal for an incompatible release. Other releases parse the second, so never reword it.
 _TOO_OLD: Final = (
-    "runs a release before 0.13.0, which cannot run beside this one. Stop all nodes, upgrade them, and start them"
+    "runs a release before 0.14.0, which cannot run beside this one. Stop all nodes, upgrade them, and start them"
 )
 _OTHER_VERSION: Final = re.compile(r"(\S+) speaks version (\d+) of the peer protocol, the caller (\d+)")
 
@@ -85,7 +88,7 @@ def refusal(own: Hello, hello: Hello, known: Container[str]) -> str:
     """
     if hello.version != own.version:
         return f"{own.sender} speaks version {own.version} of the peer protocol, the caller {hello.version}"
-    if not hello.release:
+    if _is_too_old(hello.release):
         return f"{hello.sender} {_TOO_OLD}"
     if hello.cluster_id != own.cluster_id:
         return (
@@ -110,6 +113,11 @@ def refusal(own: Hello, hello: Hello, known: Container[str]) -> str:
             f"(`raftpay member add {shell_quote(hello.sender)}`), or it has been removed"
         )
     return ""
+
+
+def _is_too_old(release: str) -> bool:
+    match = _RELEASE.match(release)
+    return match is None or (int(match[1]), int(match[2])) < _RELEASE_MIN
 
 
 def version_problem(reason: str) -> str:
