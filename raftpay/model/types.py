@@ -50,8 +50,7 @@ TOKEN_EXPIRY_VERSION: Final = 6
 TABLE_FILES_VERSION: Final = 6
 # From this version on, a segment of history also ends once enough accounts have been opened in it, even with few rows.
 ACCOUNT_SEGMENTS_VERSION: Final = 6
-# This command version added FreezeAccount, and changed nothing else. So a cluster writes it only from its first such
-# freeze on, and until then can go back to a release that lacks it (server/writes/command_version.py).
+# This command version added FreezeAccount, and changed nothing else.
 FREEZE_VERSION: Final = 7
 
 AMOUNT_MAX: Final = 2**63 - 1
@@ -546,13 +545,6 @@ Request = (
     | AuditEvent
     | ReplaySteps
 )
-
-
-def version_needed(request: Request | SpendId) -> int:
-    """Return FREEZE_VERSION if the request has a FreezeAccount, and otherwise 0, because every node knows the rest."""
-    if isinstance(request, ReplaySteps):
-        return max((version_needed(step.request) for step in request.steps), default=0)
-    return FREEZE_VERSION if isinstance(request, AuditEvent) and isinstance(request.change, FreezeAccount) else 0
 
 
 class Command(Struct, frozen=True, array_like=True):

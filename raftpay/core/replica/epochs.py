@@ -35,7 +35,7 @@ _FOLLOWED: Final = b"\xf1"
 _INDEX_BYTES: Final = 8
 # Every node that can be a peer applies this command version, even if the configuration has a lower one for it. That
 # is so for a member that has been down since an earlier release, or whose upgrade was held until its next restart.
-VERSION_MIN: Final = 6
+VERSION_MIN: Final = 7
 
 
 class Epoch(Struct, frozen=True, array_like=True):

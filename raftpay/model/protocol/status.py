@@ -107,7 +107,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     is_ready: whether the node is the leader and serves requests. It accepts writes if the ledger is open (`epoch`).
     is_voter: whether the node counts for majorities. If not, it is a spare (is_spare), a learner or not a member.
     snapshot_index: the last entry in the node's newest snapshot; 0 if it has none.
-    command_version: the format of new log entries. It rises to 7 with the first freeze that has `only` or `reason`.
+    command_version: the format of new log entries.
     members_index: the log entry with the current members; 0 while the node is new or being rebuilt, and knows none.
     ledger_time: the time of the last item applied, in nanoseconds since the epoch.
     clock_offset_s: how far the machine's clock is ahead of the cluster's time; None if unknown.

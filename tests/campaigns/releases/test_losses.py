@@ -1,4 +1,4 @@
-"""What the ledger records about a loss in which the last release had a part, and what an outbox then does."""
+"""What the ledger records about a loss in which an earlier release had a part, and what an outbox then does."""
 
 import shutil
 from contextlib import closing
@@ -8,22 +8,23 @@ import pytest
 from raftpay import Client, Transfer
 from raftpay.admin.check import check_ledgers
 from raftpay_lab.drills.cluster_loss import nodes_of
-from tests.harness.tables import table
 from tests.outbox.running_shop import ACCOUNTS, FLOAT, RunningShop
-from tests.releases.table import DEADLINE_S, LAST, PRESENT
+from tests.releases.table import DEADLINE_S, LAST, PRESENT, RELEASES
 
 pytestmark = pytest.mark.usefixtures("earlier_releases")
 
+V0_13, V0_14 = (release for release in RELEASES if release.version in ("0.13.0", "0.14.0"))
 MISTAKE = Transfer("wire-17", FLOAT, "thief", 900)
 
 
 @pytest.fixture
-def disaster(make_nodes, tmp_path, monkeypatch):
+def disaster(code_of, make_nodes, tmp_path, monkeypatch):
     """Yield stopped nodes and a shop. The folder `stale` lacks its last two requests, and `old` only the last."""
     monkeypatch.setattr("raftpay.outbox.worker._CHECK_S", 0.1)
-    nodes = make_nodes("ledger")
-    nodes.run(PRESENT)
-    PRESENT.run(nodes.directory, ["must", "found"])
+    # Only 0.14.0 both serves an outbox and writes a log that 0.13.0 can recover.
+    code, nodes = code_of(V0_14), make_nodes("ledger")
+    nodes.run(code)
+    code.run(nodes.directory, ["must", "found"])
     client = Client(nodes.addresses, deadline_s=DEADLINE_S)
     assert client.create_accounts(ACCOUNTS).are_ok
     with closing(RunningShop(tmp_path / "shop.db", client)) as shop:
@@ -32,7 +33,7 @@ def disaster(make_nodes, tmp_path, monkeypatch):
             leader = nodes.wait_leader(timeout_s=DEADLINE_S)
             nodes.stop_node(leader)
             shutil.copytree(nodes.config.nodes[leader].data, nodes.directory / name)
-            nodes.run(PRESENT, leader)
+            nodes.run(code, leader)
         shop.pay(Transfer("lost", FLOAT, "supplier", 1))
         for node in nodes.config.nodes.values():
             nodes.stop_node(node.name)
@@ -55,27 +56,15 @@ def check_digests(nodes):
     assert (compared.unreachable, compared.has_equal_digests) == ([], True)
 
 
-def start_mixed(old, nodes):
-    """Only n1 runs the last release."""
-    nodes.run(old, "n1")
-    nodes.run(PRESENT, "n2", "n3")
-
-
-@table(
-    "is_restored_by_last, leader",
-    {"it has restored the ledger": (True, "n2"), "it has opened the ledger": (False, "n1")},
-)
-def test_the_outbox_waits_for_a_person_if_the_last_release_has_recorded_nothing(
-    disaster, code_of, is_restored_by_last, leader
-):
+def test_the_outbox_waits_for_a_person_after_a_recovery_by_0_13_0(disaster, code_of):
     nodes, shop = disaster
-    recover(code_of(LAST) if is_restored_by_last else PRESENT, nodes)
-    start_mixed(code_of(LAST), nodes)
-    lead(nodes, leader)
+    recover(code_of(V0_13), nodes)
+    nodes.run(PRESENT)
+    nodes.wait_ready(timeout_s=DEADLINE_S)
 
     PRESENT.run(nodes.directory, ["must", "open --yes", "admit --yes"])
-    lead(nodes, "n2")
 
+    assert [loss.omission for loss in shop.client.lineage().losses] == ["unknown"]
     shop.wait_for_pause("does not say whether")
     assert shop.missing() == [MISTAKE.id, "lost"]
     assert shop.outbox.resolve_loss(give_up=[MISTAKE.id]) == ""
@@ -86,7 +75,8 @@ def test_the_outbox_waits_for_a_person_if_the_last_release_has_recorded_nothing(
 def test_a_leader_of_the_last_release_keeps_the_record_and_stores_a_mistake(disaster, code_of):
     nodes, shop = disaster
     recover(PRESENT, nodes)
-    start_mixed(code_of(LAST), nodes)
+    nodes.run(code_of(LAST), "n1")
+    nodes.run(PRESENT, "n2", "n3")
     lead(nodes, "n2")
     PRESENT.run(nodes.directory, ["must", "open --yes"])
     assert [loss.omission for loss in shop.client.lineage().losses] == ["none"]

@@ -117,7 +117,7 @@ def test_which_cursors_of_the_old_cluster_stay_valid(lineage, fork, expected):
 
 def test_a_standby_knows_the_commands_up_to_its_own_version():
     assert [is_known(bytes([version]), 7) for version in (6, 7, 8)] == [True, True, False]
-    assert [is_known(bytes([version]), 4) for version in (6, 7)] == [True, False], "every peer has version 6"
+    assert [is_known(bytes([version]), 4) for version in (7, 8)] == [True, False], "every peer has version 7"
 
 
 def test_a_change_of_epoch_that_cannot_be_decoded_is_not_skipped():
