@@ -30,7 +30,6 @@ from raftpay.model import protocol as rows
 from raftpay.model.flags import FORCED, POST, VOID
 from raftpay.model.freezes import freeze_complaint
 from raftpay.model.protocol import Operations
-from raftpay.model.protocol.requests import UnitDecimals
 from raftpay.model.results import Result, SettingResult
 from raftpay.model.types import Id, TransferDetails
 
@@ -395,7 +394,7 @@ class WriteMethods(ClientCore):
         only: "debits" or "credits" for a freeze that stops only that direction, and lets open holds be captured.
         reason: why the account is frozen, in up to 140 characters. The account, the audit log and the event show it.
 
-        A freeze replaces any earlier one. With `only` or `reason`, it raises Rejected while a node runs 0.13.0.
+        A freeze replaces any earlier one.
 
         These actions have no id, so a retry could undo a later action. If the action may have happened, the call
         therefore raises OutcomeUnknown at once. Look up the account before you send the action again.
@@ -403,7 +402,7 @@ class WriteMethods(ClientCore):
         action = member_of(OperatorAction, action, "action")
         if complaint := freeze_complaint(only, reason, is_freeze=action is OperatorAction.FREEZE):
             raise invalid(*complaint)
-        request = rows.OperateRequest(action, account_id, overdraft_limit, only, reason).trimmed()
+        request = rows.OperateRequest(action, account_id, overdraft_limit, only, reason)
         return _operator_outcome(await self._ask(Operations.operate, request, deadline_s=deadline_s))
 
     async def set_unit(
@@ -418,30 +417,11 @@ class WriteMethods(ClientCore):
         set, or if it has amounts in a closed period.
         """
         request = rows.NewUnit(code, decimals, in_use)
-        try:
-            _, refusal = await self._ask(Operations.set_unit, request, deadline_s=deadline_s)
-        except Rejected as error:
-            if error.code != "unsupported":
-                raise
-            # A leader of 0.13.0 takes only the shorter request, and checks nothing.
-            await self._check_unit_is_unused(request, deadline_s)
-            request = cast(rows.NewUnit, UnitDecimals(code, decimals))
-            _, refusal = await self._ask(Operations.set_unit, request, deadline_s=deadline_s)
+        _, refusal = await self._ask(Operations.set_unit, request, deadline_s=deadline_s)
         if refusal == SettingResult.CONFLICT:
             raise invalid("decimals", f"{code} has others, which never change: see `raftpay unit list`")
         if refusal:
             raise Rejected("the ledger has 4,096 units, and records no more", code="limit")
-
-    async def _check_unit_is_unused(self, unit: rows.NewUnit, deadline_s: float | None) -> None:
-        ask = partial(self._ask, request=rows.ReadRequest(), read="linearizable", deadline_s=deadline_s)
-        if not unit.decimals or unit.code in await ask(Operations.units):
-            return
-        if any(line.currency == unit.code for line in (await ask(Operations.trial_balance)).totals):
-            raise Rejected(
-                f"{unit.code} already has accounts, and the leader's release cannot check what its decimals would "
-                "change. Nothing was recorded. Upgrade all nodes first",
-                code="unsupported",
-            )
 
 
 def _cause_of(error: ClientError) -> ClientError:

@@ -6,7 +6,7 @@ which operation takes which request.
 
 from datetime import date
 from enum import Enum
-from typing import Annotated, Final, Literal, cast
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
@@ -108,20 +108,15 @@ class AccountUpdate(Request, frozen=True):
     metadata: dict[str, str | None]
 
 
-class PlainOperateRequest(Request, frozen=True):
-    """An OperateRequest without a direction or a reason, which is the only form that nodes of 0.13.0 accept."""
-
-    action: OperatorAction
-    account_id: str
-    overdraft_limit: int = 0
-
-
-class OperateRequest(PlainOperateRequest, frozen=True):
+class OperateRequest(Request, frozen=True):
     """Freezes or unfreezes an account, or sets its overdraft limit. Only the latter uses `overdraft_limit`.
 
     A freeze can stop `only` one direction, and have a `reason` of up to 140 characters.
     """
 
+    action: OperatorAction
+    account_id: str
+    overdraft_limit: int = 0
     only: FreezeOnly = ""
     reason: str = ""
 
@@ -129,22 +124,12 @@ class OperateRequest(PlainOperateRequest, frozen=True):
     def is_plain(self) -> bool:
         return not (self.only or self.reason)
 
-    def trimmed(self) -> OperateRequest:
-        """Return what to send: the request without its last two fields, if it does not use them."""
-        plain = PlainOperateRequest(self.action, self.account_id, self.overdraft_limit)
-        return cast(OperateRequest, plain) if self.is_plain else self
 
-
-class UnitDecimals(Request, frozen=True):
-    """A NewUnit without its optional field, which is the only form that nodes of 0.13.0 accept."""
+class NewUnit(Request, frozen=True):
+    """Records the number of decimals of a custom currency, such as USDC. If that has accounts, it needs `in_use`."""
 
     code: Annotated[str, Meta(max_length=12)]
     decimals: Annotated[int, Meta(ge=0, le=18)]
-
-
-class NewUnit(UnitDecimals, frozen=True):
-    """Records the number of decimals of a custom currency, such as USDC. If that has accounts, it needs `in_use`."""
-
     in_use: bool = False
 
 

@@ -8,7 +8,7 @@ from operator import or_
 import pytest
 
 import raftpay
-from raftpay import Account, AccountFlag, Client, Condition, Rejected, Transaction, Transfer, TransferFlag
+from raftpay import Account, AccountFlag, Client, Condition, Transaction, Transfer, TransferFlag
 from raftpay.admin.check import check_ledgers
 from raftpay.support import native
 from raftpay_lab.drills.cluster_loss import nodes_of
@@ -119,18 +119,3 @@ def test_the_digests_are_equal_under_every_kind_of_transfer_and_each_leader(
             assert nodes.wait_leader(timeout_s=DEADLINE_S) == leader
             compared = check_ledgers(nodes_of(nodes), deadline_s=DEADLINE_S)
             assert (compared.unreachable, compared.is_balanced, compared.has_equal_digests) == ([], True, True)
-
-
-def test_a_leader_of_the_last_release_records_a_new_unit_but_rescales_none(make_nodes: MakeNodes, code_of) -> None:
-    nodes = make_nodes("ledger")
-    bootstrap(LAST, code_of(LAST), nodes)
-
-    with Client(nodes.addresses, deadline_s=DEADLINE_S) as client:
-        client.set_unit("USDC", 6)
-        assert client.create_accounts([Account("coins", "USDC"), Account("points", "PTS")])
-        client.set_unit("USDC", 6)
-        for in_use in (False, True):
-            with pytest.raises(Rejected, match=r"PTS already has accounts.*Upgrade all nodes"):
-                client.set_unit("PTS", 2, in_use=in_use)
-
-        assert client.units() == {"USDC": 6}
