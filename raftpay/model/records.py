@@ -79,7 +79,7 @@ class AccountRecord(Struct, frozen=True, gc=False):
     freeze_reason: str = ""
 
     def __post_init__(self) -> None:
-        # The ledger's tables and the wire have 0 for no limit.
+        # The ledger's tables and the replies of 0.14.0 have 0 for no limit.
         if not self.flags & LIMITS_DEBITS:
             force_setattr(self, "overdraft_limit", None)
 

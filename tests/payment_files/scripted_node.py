@@ -23,7 +23,6 @@ from raftpay.model import Account, AccountQuery, Command, CreateAccounts, Create
 from raftpay.model.protocol import LedgerClock, NodeStatus, Welcome
 from raftpay.model.protocol.status import HistoryInfo
 from raftpay.payment_files.register import FILES
-from raftpay.server.queries.query_replies import for_wire
 from raftpay.support.wire.rpc import RpcDecoder, RpcRequest, array_length, encode_error, encode_response
 
 WAIT_S = 20.0
@@ -268,7 +267,9 @@ class ScriptedNode:
             return self.ledger.query_transfers(search)
         ids, _ = _LOOKUP.decode(request.params)
         if "accounts" in request.method:
-            return [account and for_wire(account) for account in self.ledger.lookup_accounts(ids)]
+            # The `pay` of releases before 0.14.0 runs against this node too, and cannot decode a limit of null.
+            accounts = msgspec.to_builtins(self.ledger.lookup_accounts(ids))
+            return [account and account | {"overdraft_limit": account["overdraft_limit"] or 0} for account in accounts]
         return self.ledger.lookup_transfers(ids)
 
     def _apply(self, request: RpcRequest) -> tuple[int, bytes]:

@@ -150,8 +150,6 @@ class Welcome(EpochInfo, frozen=True):
     members: tuple[str, ...] = ()
     # The names of the roles whose operations the caller is allowed to use.
     roles: tuple[str, ...] = ()
-    # Always the same. A client of 0.13.0 tells its deadline only to a node that lists the separator here.
-    methods: tuple[str, ...] = (TIME_LEFT_SEPARATOR,)
     # The leader's client address, or "" if the node knows none.
     leader_address: str = ""
     # True if this node leads, and is ready for requests.

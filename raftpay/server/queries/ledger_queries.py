@@ -62,11 +62,7 @@ class LedgerQuery(NamedTuple):
 
 def changes_page(ledger: Ledger, context: QueryContext, request: protocol.ChangesRequest) -> Slices[ChangePage]:
     page = yield from changes_after(ledger, request, context.epoch, context.founding_id, context.prefix)
-    items = [
-        replace(change, account=query_replies.for_wire(change.account)) if change.account else change
-        for change in page.items
-    ]
-    return (yield from pre_encode(replace(page, items=items)))
+    return (yield from pre_encode(page))
 
 
 def _losses(ledger: Ledger, context: QueryContext, _: object) -> list[protocol.LossInfo]:
@@ -164,9 +160,7 @@ QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any 
     ),
     # With `is_limited`, the cursor of a search by reference or metadata points only at a matching account.
     Operations.list_accounts: LedgerQuery(
-        lambda ledger, context, params: query_replies.list_accounts(
-            ledger, params.query, is_limited=bool(context.prefix)
-        ),
+        lambda ledger, context, params: ledger.queries.list_accounts(params.query, is_limited=bool(context.prefix)),
         _accounts_in("query.prefix"),
     ),
     Operations.trial_balance: LedgerQuery(_trial_balance, ALL_ACCOUNTS),

@@ -15,19 +15,18 @@ ledger's time. Rows never change, so a position means the same on every node tha
 import re
 from collections import Counter
 from collections.abc import Sequence
-from copy import copy
 from functools import cached_property
 from typing import Any, Final
 
 from msgspec import Raw, msgpack
-from msgspec.structs import force_setattr, replace
+from msgspec.structs import replace
 
 from raftpay.core.ledger.ledger import Ledger
 from raftpay.core.ledger.query.report_queries import end_of_cursor
 from raftpay.core.ledger.query.row_finder import ROWS_PER_SLICE
 from raftpay.core.ledger.slices import Slices
 from raftpay.errors import CursorLost, NotCommitted, TooLargeError
-from raftpay.model import AccountRecord, AccountsQuery, Page, TransactionRecord, TransferRecord
+from raftpay.model import AccountRecord, Page, TransactionRecord, TransferRecord
 from raftpay.model.change_feed import LedgerPosition
 from raftpay.model.days import OFFSET_SETTING, Calendar, date_of
 from raftpay.model.protocol import (
@@ -77,19 +76,6 @@ def _lineage_text(lineage: int) -> str:
 _encode: Final = msgpack.Encoder().encode
 
 
-def for_wire(record: AccountRecord) -> AccountRecord:
-    """Return the record as the protocol has it, with the limit 0 for none. Decoding it makes that None again."""
-    if record.overdraft_limit is None:
-        record = copy(record)
-        force_setattr(record, "overdraft_limit", 0)
-    return record
-
-
-def list_accounts(ledger: Ledger, query: AccountsQuery, *, is_limited: bool) -> Slices[Page[AccountRecord]]:
-    page = yield from ledger.queries.list_accounts(query, is_limited=is_limited)
-    return replace(page, items=list(map(for_wire, page.items)))
-
-
 class LookupReply:
     """Looks up records by id for a caller limited to `prefix`, and raises TooLargeError if the reply gets too long.
 
@@ -113,7 +99,7 @@ class LookupReply:
             self._count(len(_encode([account.metadata for account in part if account and account.metadata])))
             part = self._queries.lookup_accounts(self._ids[len(records) : len(records) + ROWS_PER_SLICE], details)
             records += part
-        return [record and for_wire(record) for record in records]
+        return records
 
     def transfers(self) -> Slices[list[TransferRecord | None]]:
         def keep(record: TransferRecord) -> TransferRecord | None:

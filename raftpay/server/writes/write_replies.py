@@ -40,7 +40,7 @@ from raftpay.model.protocol import AccountUpdate, ClosePeriodRequest, OperateReq
 from raftpay.model.protocol.replies import ReturnedRecords
 from raftpay.model.types import CALLERS_VERSION
 from raftpay.server.load.query_scheduler import LIGHT_ROWS_MAX, PendingQuery
-from raftpay.server.queries.query_replies import for_wire, period_lock
+from raftpay.server.queries.query_replies import period_lock
 from raftpay.server.queries.reads import LinearizableReads
 from raftpay.server.rpc.calls import UNKNOWN, Call, CallProxy
 from raftpay.server.writes.account_scope import is_visible_to
@@ -237,7 +237,7 @@ class RecordReturningCall(CallProxy):
             details = yield from self._ledger.queries.account_details([id_])
             (record,) = self._ledger.queries.lookup_accounts([id_], details)
             # Omit accounts that the caller can create but not read, such as the internal ones of `raftpay pay`.
-            echoes.append(self._count_record(for_wire(record)) if record and is_shown(id_, self._prefix) else None)
+            echoes.append(self._count_record(record) if record and is_shown(id_, self._prefix) else None)
         return echoes
 
     def _fill_in_records(
