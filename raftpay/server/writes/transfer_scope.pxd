@@ -9,7 +9,7 @@ from raftpay.support.native cimport cells
 from raftpay.support.native.cells cimport Bits, Index, Number
 
 cdef Bits ADJUST, HAS_TARGET, LIMITS_CREDITS, LIMITS_DEBITS, LINKED, PENDING, POST, REVERSAL, TARGETS_HOLD, VOID
-cdef Bits _IMPORTED_HOLD, _NEEDS_OWN_CREDIT_ACCOUNT, _UNDOABLE
+cdef Bits _NEEDS_OWN_CREDIT_ACCOUNT, _UNDOABLE
 cdef Index FILE_HASH_LENGTH
 
 cpdef str request_violation(TransferCommand command, str prefix)

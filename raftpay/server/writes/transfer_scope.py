@@ -55,7 +55,6 @@ RESERVED_WORDS: Final = frozenset(("file", "name", "run", "through", "done", "id
 # A limited caller may send a transfer with one of these flags only to its own account. Otherwise it could close
 # another's account, or learn its balance (from a balancing transfer) or its opening time (from an import).
 _NEEDS_OWN_CREDIT_ACCOUNT: Final = CLOSING_CREDIT | BALANCING_CREDIT | IMPORTED
-_IMPORTED_HOLD: Final = IMPORTED | PENDING
 # A transfer with one of these flags can be undone at no cost, so a caller could use it to test another's balance.
 _UNDOABLE: Final = LINKED | PENDING
 
@@ -106,14 +105,7 @@ def _transfer_violation(item: Item, prefix: str, operation_name: str) -> str:
     account_id = _foreign_account_of(item, prefix)
     if account_id is not None:
         return describe_foreign_account(operation_name, account_id)
-    violation = _id_violation(item.id)
-    if violation:
-        return violation
-    # This rule comes from release 0.2.0, which recorded a hold's owner by adding a mark to its batch
-    # (ownership_marks.py). An imported hold could get no mark, because a batch is imported as a whole.
-    if (item.flags & _IMPORTED_HOLD) == _IMPORTED_HOLD:
-        return f"{item.id!r} is an imported hold, which only a payer for all accounts may place"
-    return ""
+    return _id_violation(item.id)
 
 
 def _foreign_account_of(item: Item, prefix: str) -> str | None:

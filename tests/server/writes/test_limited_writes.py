@@ -75,6 +75,22 @@ async def test_only_its_own_holds_are_settled_also_under_another_leader(tmp_path
         assert (till.status, till.debits_pending, till.debits_posted) == ("closed", 3, 1)
 
 
+async def test_an_imported_hold_belongs_to_the_token_that_placed_it(tmp_path: Path) -> None:
+    async with with_shop(tmp_path) as ledger, await ledger.limited("shop") as shop:
+        await ledger.admin.create_accounts([Account("shop:tips", "EUR"), Account("elsewhere", "EUR")])
+
+        async def import_hold(client: AsyncClient, id_: str, payee: str) -> list[R]:
+            now = (await ledger.admin.clock()).time
+            return await results(client, Transfer(id_, TILL, payee, 1, flags=F.PENDING | F.IMPORTED, timestamp=now))
+
+        assert await import_hold(shop, "own", "shop:tips") == [R.CREATED]
+        assert await import_hold(ledger.admin, "seized", "elsewhere") == [R.CREATED]
+
+        assert await results(shop, settle("own")) == [R.CREATED]
+        with pytest.raises(Rejected, match=f"{NOT_THEIRS} 'seized'"):
+            await shop.create_transfers([settle("seized")])
+
+
 async def test_a_write_that_needs_no_lookup_does_not_overtake_one_that_does(tmp_path: Path) -> None:
     async with with_shop(tmp_path) as ledger:
         token = await ledger.admin.add_access("shop", Role.PAYER, accounts="shop:")
