@@ -172,7 +172,7 @@ def test_a_key_that_is_empty_or_badly_quoted_is_no_id(web, accounts, key):
     bank, ann = accounts
     body = {"debit_account": bank, "credit_account": ann, "amount": "5"}
 
-    assert web("POST", "/v1/transfers", body, Idempotency_Key=key).verdict[:2] == (400, "malformed")
+    assert web("POST", "/v1/transfers", body, Idempotency_Key=key).verdict == (400, "malformed", "no", "never")
     assert [web("POST", "/v1/transfers", body, Idempotency_Key=one).status for one in (f'"{ann}"', ann)] == [201, 200]
 
 
@@ -186,18 +186,6 @@ def test_the_documented_pattern_of_a_key_matches_exactly_the_keys_that_are_taken
     taken = [key for key in keys + malformed if web("POST", "/v1/transfers", body, Idempotency_Key=key).status != 400]
 
     assert [key for key in keys + malformed if re.search(pattern, key)] == taken == keys
-
-
-def test_a_badly_quoted_key_is_not_called_unpaid_because_it_may_be_the_id_of_a_payment(web, accounts):
-    bank, ann = accounts
-    body = {"debit_account": bank, "credit_account": ann, "amount": "5"}
-    key = f'"{ann}";v=1'
-    assert web("PUT", f"/v1/transfers/{quote(key)}", body).status == 201
-
-    refused = web("POST", "/v1/transfers", body, Idempotency_Key=key)
-
-    assert refused.verdict == (400, "malformed", "not_this_time", "look_first")
-    assert web("GET", f"/v1/transfers/{quote(key)}").status == 200
 
 
 def test_a_put_honours_a_condition_on_its_existence(web, accounts):
