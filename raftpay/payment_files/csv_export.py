@@ -14,9 +14,9 @@ from raftpay.payment_files.csv_writer import csv_of_columns
 from raftpay.payment_files.iso20022.values import END_TO_END_ID, time_text
 
 # The columns of a statement. Those from `id` to `reference` have the same names as in a file for `raftpay pay`.
-_LINE_COLUMNS: Final = (
+LINE_COLUMNS: Final = (
     *("time", "id", "debit_account", "credit_account", "amount", "currency", "code", "reference"),
-    *("kind", "change", "balance", END_TO_END_ID, "metadata"),
+    *("kind", "change", "balance", END_TO_END_ID, "metadata", "value_date"),
 )
 # The columns of a report of totals, which has one row for each group of accounts and currency.
 SUMS: Final = ("balance", "debits_posted", "credits_posted", "debits_pending", "credits_pending")
@@ -26,17 +26,8 @@ PERIOD_SUMS: Final = ("opening", "debits", "credits", "closing")
 PERIOD_COLUMNS: Final = ("group", "currency", "accounts", *PERIOD_SUMS)
 
 
-def line_columns(period: Period) -> tuple[str, ...]:
-    """Return the column names of a statement. Only a statement by value date has the column `value_date`.
-
-    Adding it to other statements would break existing programs that load them into tables with fixed columns.
-    """
-    # A period has `days` only if it selects transfers by value date.
-    return (*_LINE_COLUMNS, "value_date") if period.days else _LINE_COLUMNS
-
-
 def lines_csv(lines: Sequence[StatementLine], period: Period, decimals: int) -> str:
-    """Return a page of a statement as CSV, in the order of `line_columns`. `decimals` are those of its currency."""
+    """Return a page of a statement as CSV, in the order of LINE_COLUMNS. `decimals` are those of its currency."""
     transfers = [line.transfer for line in lines]
     columns: list[Sequence[object]] = [
         [time_text(transfer.timestamp) for transfer in transfers],
@@ -52,9 +43,8 @@ def lines_csv(lines: Sequence[StatementLine], period: Period, decimals: int) -> 
         [money.format(line.balance, line.transfer.currency, exponent=decimals) for line in lines],
         [transfer.metadata.get(END_TO_END_ID, "") for transfer in transfers],
         [pairs_text(transfer.metadata) for transfer in transfers],
+        [period.value_date(transfer) or "" for transfer in transfers],
     ]
-    if period.days:
-        columns.append([period.value_date(transfer) for transfer in transfers])
     return csv_of_columns(columns)
 
 

@@ -104,6 +104,14 @@ def test_a_statement_by_value_date(web):
     assert answer("statement", "c:ann", "--by=value")["lines"][0]["transfer"]["id"] == "bonus"
 
 
+def test_the_csv_of_a_statement_by_booking_shows_which_lines_are_backdated(web):
+    file = raftpay("statement", "c:ann", "--format=csv").stdout.splitlines()
+
+    dates = {one["id"]: one["value_date"] for one in csv.DictReader(file)}
+    assert dates == {"first": "", "last": "", "april": "", "fee": "2024-03-15", "bonus": "2024-02-01"}
+    assert web("GET", "/v1/accounts/c:ann/statement.csv").data.decode().splitlines() == file
+
+
 @pytest.mark.long
 def test_camt053_without_a_period_dates_its_balances_by_the_days_of_the_ledger(client):
     (account,) = client.lookup_accounts(["c:ann"])

@@ -28,10 +28,10 @@ from raftpay.model.internal_accounts import FILES_ACCOUNT, NO_CURRENCY, RUNS_ACC
 from raftpay.model.records import BalanceRecord
 from raftpay.payment_files.csv_export import (
     GROUP_COLUMNS,
+    LINE_COLUMNS,
     PERIOD_COLUMNS,
     PERIOD_SUMS,
     group_columns,
-    line_columns,
     lines_csv,
     pairs_text,
 )
@@ -290,7 +290,7 @@ def _pages_until_stdout_fails(report: Statement) -> Iterator[list[StatementLine]
 def _write_csv(report: Statement, time_range: Period) -> None:
     places = decimals(report.account.currency)
     pages = _pages_until_stdout_fails(report)
-    emit_csv(line_columns(time_range), (lines_csv(lines, time_range, places) for lines in pages))
+    emit_csv(LINE_COLUMNS, (lines_csv(lines, time_range, places) for lines in pages))
 
 
 def _write_camt(report: Statement, now_ns: int) -> None:
