@@ -281,8 +281,18 @@ class Statement(StatementState):
 class AsyncStatement(StatementState):
     """Reads one account statement with an AsyncClient. Create it with `AsyncStatement.open`."""
 
-    # `open` sets this. It is no parameter of the constructor, whose signature is public and must not change.
-    _client: AsyncSource
+    def __init__(
+        self,
+        client: AsyncSource,
+        account: AccountRecord,
+        period: Period,
+        *,
+        opening: BalanceRecord | None,
+        closing: BalanceRecord | None,
+        position: str,
+    ) -> None:
+        super().__init__(account, period, opening=opening, closing=closing, position=position)
+        self._client = client
 
     @classmethod
     async def open(cls, client: AsyncSource, account: AccountRecord, period: Period) -> Self:
@@ -301,9 +311,7 @@ class AsyncStatement(StatementState):
         else:
             closing = await client.balance_at(account.id, period.last)
             opening = await client.balance_at(account.id, period.first - 1) if period.first else None
-        statement = cls(account, period, opening=opening, closing=closing, position=position)
-        statement._client = client
-        return statement
+        return cls(client, account, period, opening=opening, closing=closing, position=position)
 
     async def pages(self) -> AsyncIterator[list[StatementLine]]:
         """Yield the statement's lines in pages, oldest first. Each page is fetched only when it is needed."""
