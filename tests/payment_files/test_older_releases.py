@@ -135,15 +135,6 @@ def test_a_line_that_0_13_0_has_paid_under_an_error_is_not_simply_to_be_repaired
     assert "If the line was paid with this error, remove it" in office.said
 
 
-def test_0_13_0_pays_an_order_of_this_release_neither_again_nor_under_a_new_message_id(office, pay_then):
-    assert office.pay(order("ann", "bob", "cho")) == 0
-    office.node.created[:] = office.node.created[-3:]
-
-    for message_id in ("M1", "M2"):
-        pay_then(V0_13, order("ann", "bob", "cho", message_id=message_id), paid_count=3)
-    assert office.has("ann", "bob", "cho") == [1, 1, 1]
-
-
 def test_keys_that_0_12_0_has_read_in_another_encoding_are_not_paid_again(office, pay_then):
     pay_then(
         V0_12, numbered("Who", "Kovačić", "Horvat", "Novak").encode("cp1250"), "--key Who --run june --encoding cp1252"

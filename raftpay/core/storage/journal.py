@@ -760,7 +760,7 @@ class Journal:
         with self._sync_gate.lock:
             self._jobs.clear()
             if self._superblock.mirror.has_copied and self._sync_gate.failure is None:
-                # Record the synced index in a slot too, for a release that does not read copies.
+                # Record the synced index in a slot too, so that a lost entry is noticed even if its copy is lost.
                 with suppress(StorageError):
                     self._store(self._superblock.store_in_mirror)
             self._release_removed_files()
