@@ -71,7 +71,7 @@ def test_no_query_is_answered_after_a_rehearsal_has_run_out_of_memory(node, erro
 async def test_a_large_query_stops_one_node_and_is_not_taken_to_the_others(run_cluster, monkeypatch):
     async with run_cluster(STEADY) as cluster:
         await cluster.leader()
-        monkeypatch.setattr("raftpay.server.queries.query_replies.list_accounts", run_out_of_memory)
+        monkeypatch.setattr("raftpay.core.ledger.query.queries.Queries.list_accounts", run_out_of_memory)
         async with AsyncClient(cluster.config.client_addresses, deadline_s=5) as client:
             with pytest.raises(Rejected, match="ran out of memory"):
                 await client.list_accounts(AccountsQuery(limit=8000))
