@@ -9,7 +9,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from raftpay import ActivityQuery, Rejected, Transaction, TransactionOutcome, to_datetime
-from raftpay.outbox import Freeze, OutboxEntry, Request
+from raftpay.outbox import Freeze, IdTaken, OutboxEntry, Request
 
 from . import books
 from .ledger import client, outbox, sessions, with_worker
@@ -84,6 +84,7 @@ async def place(order: Order, response: Response, *requests: Request) -> dict[st
     try:
         async with sessions.begin() as db:
             db.add(order)
+            await db.flush()
             for request in requests[:-1]:
                 await outbox.add(db, request, key=order.customer)
             await add_step(db, order, requests[-1], "pending" if order.kind == "withdrawal" else "done")
@@ -129,6 +130,16 @@ async def withdraw(id_: Name, body: Money, response: Response) -> dict[str, str]
     return await place(order_of(id_, "withdrawal", body), response, request)
 
 
+async def add_bank_steps(db: AsyncSession, order: Order, answer: str) -> OutboxEntry:
+    """Return the step that decides the order's state."""
+    if answer == "failure":
+        failed = await add_step(db, order, books.withdrawal_failed(order.id), "failed")
+        await outbox.add(db, books.allowance_back(order.id), needs=failed)
+        return failed
+    paid = await add_step(db, order, books.withdrawal_paid(order.id), "paid")
+    return await add_step(db, order, books.withdrawal_returned(order.id), "returned") if answer == "return" else paid
+
+
 @app.post("/withdrawals/{id_}/bank")
 async def bank_answers(id_: Name, body: BankAnswer, response: Response) -> dict[str, str]:
     """The bank may repeat itself, and a return may overtake the success."""
@@ -140,15 +151,13 @@ async def bank_answers(id_: Name, body: BankAnswer, response: Response) -> dict[
             raise HTTPException(503, "An earlier step of this withdrawal is not booked yet.")
         known_in = {"success": ["paid", "returned"], "failure": ["failed"], "return": ["returned"]}[body.answer]
         if order.state not in known_in:
-            if body.answer == "failure":
-                step = await add_step(db, order, books.withdrawal_failed(id_), "failed")
-                await outbox.add(db, books.allowance_back(id_), needs=step)
+            try:
+                step = await add_bank_steps(db, order, body.answer)
+            except IdTaken:  # The bank has reported both a success and a failure.
+                order.state = "review"
             else:
-                step = await add_step(db, order, books.withdrawal_paid(id_), "paid")
-            if body.answer == "return":
-                step = await add_step(db, order, books.withdrawal_returned(id_), "returned")
-            if step.state == "waiting":  # A step that was added before may have its outcome already.
-                order.state = "waiting"
+                if step.state == "waiting":  # A step that was added before may have its outcome already.
+                    order.state = "waiting"
     return await outcome_of(order, response)
 
 

@@ -251,8 +251,8 @@ def _try_answer_unsent(entry: OutboxEntry, needed: State | None) -> OutboxEntry 
 
 def _with_outcome(entry: OutboxEntry, outcome: Outcome[Any]) -> OutboxEntry:
     result = outcome.result if outcome.reason is None else outcome.reason
-    state: State = "done" if outcome else "declined" if result.wire_name in _DECLINED else "review"
-    ledger_time = outcome.timestamp if outcome else 0
+    refused: State = "declined" if result.wire_name in _DECLINED else "review"
+    state, ledger_time = ("done", outcome.timestamp) if outcome else (refused, 0)
     return replace(entry, state=state, result=result.wire_name, ledger_time=ledger_time, outcome=outcome)
 
 

@@ -131,8 +131,9 @@ IMPURE_MODULES = {
     "datetime",
 }
 
-# Both classes of each name are public, for example in the Python client and in the OpenAPI document.
-PUBLIC_TWICE = {"StatementLine", "Outbox"}
+# Both classes of each name are public, for example in the Python client and in the OpenAPI document. Django
+# demands the name Migration.
+PUBLIC_TWICE = {"StatementLine", "Outbox", "Migration"}
 FUNCTION_LINES_MAX = 70
 POSITIONAL_PARAMETERS_MAX = 5
 FORBIDDEN_FILE_NAMES = {"utils.py", "helpers.py", "common.py", "base.py"}

@@ -78,6 +78,7 @@ STEPS = [
     ),
     Step("judge", "make test-payment-stories SOAK_SECONDS=30", 5, totals(stories=r"^(\d+) stories, all just")),
     Step("outbox", f"{PYTHON} -m tests.outbox.crashes 1200", 23, totals(done=r"'done': (\d+)")),
+    Step("outbox-model", f"{PYTHON} -m tests.outbox.stories 2000", 8, totals(stories=r"^(\d+) of \d+ stories")),
     Step("fuzz", "make fuzz INPUTS=2000000", 4, totals(inputs=r"([\d,]+) inputs, [\d.]+ ms at most")),
     Step(
         "mutants",
@@ -142,6 +143,7 @@ ROWS = [
     Row("sanitizers", ("sanitize",), "{tests:,} tests, {transfers:,} transfers"),
     Row("payment files", ("judge",), "{stories:,} stories"),
     Row("the outbox under crashes", ("outbox",), "{done:,} requests done"),
+    Row("the outbox and its model", ("outbox-model",), "{stories:,} stories"),
     Row("other versions", ("versions",), "{tests:,} tests with the lowest and newest dependencies"),
     Row("packages", ("dist",), "the sdist and {wheels} wheel"),
 ]
