@@ -11,8 +11,8 @@ latest state. A directory may have gone back to a release that ignores the file.
 number at each start, so the mirror's slots count as outdated afterwards.
 
 Two *copy areas* follow the slots. If a sync has few enough records, the fsync thread writes a copy of them to one of
-these areas in turn, instead of a slot (tail_copy.py). Closing the journal brings the slots up to date, so a stopped node
-has a second record of its last sync. Without the areas, as on a full disk, every sync writes a slot.
+these areas in turn, instead of a slot (tail_copy.py). Closing the journal brings the slots up to date, so a stopped
+node has a second record of its last sync. Without the areas, as on a full disk, every sync writes a slot.
 """
 
 from typing import Final
