@@ -89,5 +89,5 @@ class Reviews[Tx]:
                 f"the ledger has carried out {request.id}, so entry {entry.number} is not cancelled. Resolve it as "
                 "done, and refund it if it should not have been paid"
             )
-        paid = replace(entry, ledger_time=entry.ledger_time or outcome.timestamp)
+        paid = replace(entry, ledger_time=outcome.timestamp)
         return EntryAnswer(paid, await as_paid(client, request, outcome, DEADLINE_S))

@@ -172,6 +172,9 @@ WAKE_BEHIND: Final = f"""UPDATE raftpay_outbox SET due_at = COALESCE(due_at, add
 
 # Upkeep.
 
+# A process of version 1 that was at work during the upgrade answers a row without waking those behind it.
+FORGOTTEN: Final = """SELECT DISTINCT behind FROM raftpay_outbox r WHERE behind IS NOT NULL
+    AND COALESCE((SELECT b.state FROM raftpay_outbox b WHERE b.number = r.behind), '') <> 'waiting'"""
 BACKLOG: Final = f"SELECT count(*), {_NOW} - min(added_at) FROM raftpay_outbox WHERE answered_at IS NULL"
 FAILING: Final = f"SELECT {ENTRY} FROM raftpay_outbox WHERE error > '' ORDER BY number LIMIT 100"
 COUNT_IN_REVIEW: Final = "SELECT count(*) FROM raftpay_outbox WHERE state = 'review'"

@@ -11,6 +11,8 @@ _ROWS_AT_ONCE: Final = 1000
 
 async def tidy[Tx](store: OutboxStore[Tx], keep_s: float) -> bool:
     """Do a share of the chores, and return whether more may be left."""
+    if forgotten := await store.run(statements.FORGOTTEN):
+        await store.run(statements.WAKE_BEHIND, rows=[[number] for (number,) in forgotten])
     if unnamed := await store.run(statements.UNNAMED, limit=_ROWS_AT_ONCE):
         return await name_rows(store, {id_ for (id_,) in unnamed}) > 0
     return await _prune(store, keep_s) == _ROWS_AT_ONCE

@@ -56,6 +56,17 @@ def test_entries_behind_a_failing_one_are_parked_and_go_on_with_it(app):
     assert app.work()[1:] == ["ben done", "a done", "b done"]
 
 
+def test_a_worker_finds_an_entry_that_a_process_of_version_1_has_left_parked(app, start_app):
+    app.broken.add("ben")
+    app.add(BEN)
+    app.add(Transfer("a", "bank", "ben", 1))
+    app.work()
+
+    app.sql("UPDATE raftpay_outbox SET state = 'done', answered_at = added_at, due_at = NULL WHERE key = 'ben'")
+
+    assert start_app().work() == ["a done"]
+
+
 def test_a_request_does_not_wait_for_a_later_entry_of_its_own_key(app):
     app.add(Transfer("early", "bank", "ben", 1), key="ben")
     app.add(BEN)
