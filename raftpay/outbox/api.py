@@ -60,7 +60,7 @@ class _Base[Tx, Returned, ClientKind: AnyClient]:
         self._recorder = Recorder(store)
         self._recovery = LossRecovery(store, binding)
         sender = Sender(store, binding, self._recorder)
-        self._waits = SharedWaits(store, binding, sender, self._recorder, signal=self._new_signal)
+        self._waits = SharedWaits(store, binding, sender, self._new_signal)
         self._reviews = Reviews(store, binding, self._recorder)
         self._subscriptions = Subscriptions(store, handlers)
         events = EventCopier(store, binding, handlers, self._subscriptions)
@@ -79,8 +79,8 @@ class _Base[Tx, Returned, ClientKind: AnyClient]:
     def handler(self, function: _Handler[Tx, Returned] | None = None, *, name: str | None = None) -> object:
         """Register a function for `add(then=…)`.
 
-        It runs alone in the transaction that records the outcome, so its work there is committed exactly once. It runs
-        again if that transaction fails, so it must do nothing outside it. A write to another database is refused.
+        It has the transaction that records the outcome to itself, and its work there is committed exactly once. It
+        runs again if that transaction fails, so it must do nothing outside it.
 
         name: what entries store, by default the function's name. To rename the function, give it the old name here.
         """
@@ -185,14 +185,15 @@ class AsyncOutboxBase[Tx](_Base[Tx, Awaitable[None], AsyncClient]):
         """
         if (tx := tx or self._store.adapter.try_join()) is not None:
             return await try_get(self._store, tx, str(id))
+        self._store.adapter.check_may_wait()
         async with self._store.transaction() as own:
             return await try_get(self._store, own, str(id))
 
     async def wait(self, entry: OutboxEntry, timeout_s: float = 5.0) -> OutboxEntry:
         """After your commit, send the entry from this process, run its handler, and return it with its new `state`.
 
-        If it is still "waiting", because the time ran out or something failed, a worker goes on with it. No lock
-        keeps this call beyond its timeout, but a handler that is at work is not interrupted.
+        If it is still "waiting", because the time ran out, something failed or its handler met a lasting lock, a
+        worker goes on with it. No lock keeps this call beyond its timeout, but a handler is not interrupted.
         """
         return await self._waits.wait(entry.key, entry, timeout_s) or entry
 

@@ -1,6 +1,8 @@
 """Records answers, and records failures.
 
-Each handler runs alone in the transaction that records its answer. Only answers without a handler share one.
+Each handler has the transaction that records its answer to itself. Only answers without a handler share one. A handler
+first runs beside those of other processes, and after a conflict it runs alone (`Separation` in store.py).
+
 Two processes may hold an answer for the same entry. A conditional update decides which of them runs the handler.
 """
 
@@ -17,21 +19,25 @@ from msgspec.structs import replace
 from raftpay import BooksRestored, Change, ClientError, Rejected
 from raftpay.outbox import statements
 from raftpay.outbox.entries import OutboxEntry, OutboxError, check_key
-from raftpay.outbox.store import LOCK_WAIT_S, OutboxStore, caller_ends_s, log
+from raftpay.outbox.store import LOCK_WAIT_S, OutboxStore, Separation, caller_ends_s, log
 from raftpay.support.backoff import backoff_s
 
 _PAUSE_S_FIRST: Final = 1.0
 _PAUSE_S_MAX: Final = 60.0
 # Other entries of a batch wait while one waits for a lock. So the first attempt is short, and each retry waits twice as
-# long. Once one has waited in vain, the rest of the batch hardly waits at all.
-_LOCK_WAIT_S_FIRST: Final = 0.1
-_LOCK_WAIT_S_MIN: Final = 0.005
+# long. Once one has waited in vain, the rest of the batch hardly waits at all. Once a retry has, the same goes for
+# all retries, for ten times as long.
+_LOCK_WAIT_S_FIRST: Final = 0.25
+_LOCK_WAIT_S_MIN: Final = 0.01
+_REST_PER_LOCK_WAIT: Final = 10
 _ERROR_LENGTH_MAX: Final = 1000
 # This replaces the client's advice, which is to look for missing payments and make a new client. The outbox does both.
 _RESTORED: Final = "The ledger was recovered. This entry is sent when the outbox goes on."
 # PostgreSQL's codes for a serialization failure and a deadlock, and for a lock that was not granted in time.
 _CONFLICTS: Final = ("40001", "40P01")
 _LOCK_TIMEOUTS: Final = ("55P03",)
+# Its code for an isolation level that comes too late, because the application begins each transaction with a query.
+_TOO_LATE: Final = ("25001",)
 _CONFLICT_RETRIES: Final = 3
 
 
@@ -47,8 +53,6 @@ class BatchReport(Struct):
 
     answered: list[OutboxEntry] = []
     failed: list[OutboxEntry] = []
-    # The answers that were left to the caller.
-    unrecorded: list[EntryAnswer] = []
     # The numbers of the entries for which the ledger gave no answer. Only those are worth sending again at once.
     unreached: set[int] = set()
     # True if a parked row may have become due.
@@ -76,6 +80,9 @@ class Recorder[Tx]:
         self._store = store
         self._handlers: dict[tuple[str, bool], Callable[[Tx, Any], object]] = {}
         self._names: dict[Callable[[Tx, Any], object], str] = {}
+        self._first_separation = Separation.BESIDE_OTHERS
+        # Until this monotonic time, no retry waits long for a lock.
+        self._rest_ends_s = 0.0
 
     def register(self, name: str, function: Callable[[Tx, Any], object], *, is_undo: bool = False) -> None:
         if self._handlers.setdefault((check_key(name, "name"), is_undo), function) != function:
@@ -107,28 +114,45 @@ class Recorder[Tx]:
             else:
                 alone = [answer for answer in answers if answer.entry.handler]
         for answer in sorted(alone, key=lambda answer: (answer.entry.attempts > 0, answer.entry.number)):
-            lock_wait_s = min(_LOCK_WAIT_S_FIRST * 2 ** min(answer.entry.attempts, 10), LOCK_WAIT_S)
-            await self.record_one(answer, lineage, report, _LOCK_WAIT_S_MIN if report.has_met_lock else lock_wait_s)
+            await self._record_one(answer, lineage, report)
             if (ends_s := caller_ends_s.get()) is not None and time.monotonic() >= ends_s:
                 return
 
-    async def record_one(self, answer: EntryAnswer, lineage: str, report: BatchReport, lock_wait_s: float) -> None:
+    async def _record_one(self, answer: EntryAnswer, lineage: str, report: BatchReport) -> None:
         """Record an answer in a transaction of its own, or else its failure."""
+        entry = answer.entry
+        lock_wait_s = min(_LOCK_WAIT_S_FIRST * 2 ** min(entry.attempts, 10), LOCK_WAIT_S)
+        if report.has_met_lock or (entry.attempts and time.monotonic() < self._rest_ends_s):
+            lock_wait_s = _LOCK_WAIT_S_MIN
+        separation = self._first_separation
         for retries_left in range(_CONFLICT_RETRIES, -1, -1):
             try:
-                await self._commit([answer], lineage, report, lock_wait_s)
+                await self._commit([answer], lineage, report, lock_wait_s, separation=separation)
             except Exception as error:  # noqa: BLE001 - a handler may raise anything
-                if retries_left and _has_code(error, _CONFLICTS):
-                    log.warning("%s has lost a conflict, and is tried again: %s", _subject([answer]), error_text(error))
+                if _has_code(error, _TOO_LATE):
+                    self._first_separation = Separation.ALONE
+                if retries_left and _has_code(error, _CONFLICTS + _TOO_LATE):
+                    log.info("%s is tried again at once, after %s", _subject([answer]), error_text(error))
+                    separation = Separation.ALONE
                     continue
-                report.has_met_lock |= _has_code(error, _LOCK_TIMEOUTS)
+                if _has_code(error, _LOCK_TIMEOUTS):
+                    report.has_met_lock = True
+                    if lock_wait_s > _LOCK_WAIT_S_FIRST:
+                        self._rest_ends_s = time.monotonic() + _REST_PER_LOCK_WAIT * lock_wait_s
                 await self.fail([answer], error, lineage, report)
             return
 
     async def _commit(
-        self, answers: Sequence[EntryAnswer], lineage: str, report: BatchReport, lock_wait_s: float
+        self,
+        answers: Sequence[EntryAnswer],
+        lineage: str,
+        report: BatchReport,
+        lock_wait_s: float,
+        *,
+        separation: Separation = Separation.NONE,
     ) -> None:
-        async with self._store.transaction(lock_wait_s) as tx:
+        has_handler = bool(answers[0].entry.handler)
+        async with self._store.transaction(lock_wait_s, separation if has_handler else Separation.NONE) as tx:
             answered = await self.answer(tx, answers, lineage, report)
         report.answered += answered
 

@@ -5,7 +5,7 @@ send the same entry, because the ledger carries out each id once.
 """
 
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from msgspec import Struct
@@ -141,11 +141,15 @@ class Sender[Tx]:
         )
 
     async def process(
-        self, entries: Sequence[OutboxEntry], read: ReadRows, ends_s: float, *, left_keys: Collection[str] = ()
+        self,
+        entries: Sequence[OutboxEntry],
+        read: ReadRows,
+        ends_s: float,
+        on_answers: Callable[[], None] = lambda: None,
     ) -> BatchReport:
         """Send these heads of their keys, none of which has a blocker, and record what becomes of them.
 
-        If an entry of `left_keys` has a handler, its answer is left to the caller, in the report's `unrecorded`.
+        `on_answers` is called before the first handler runs, unless the ledger has stayed silent.
         """
         if unnamed := [entry.request_id for entry in entries if entry.number in read.unnamed]:
             # Naming can take a row's handler away, so the rows are read again.
@@ -158,13 +162,13 @@ class Sender[Tx]:
             return BatchReport()
         round_ = _Round(read.ledger_id, read.lineage, ends_s, BatchReport())
         with linked_to([read.traceparents[entry.number] for entry in entries]) as mark_failed:
-            await self._process(entries, read, round_, left_keys)
+            await self._process(entries, read, round_, on_answers)
             if failed := round_.report.failed:
                 mark_failed(failed[0].error.partition(":")[0])
         return round_.report
 
     async def _process(
-        self, entries: Sequence[OutboxEntry], read: ReadRows, round_: _Round, left_keys: Collection[str]
+        self, entries: Sequence[OutboxEntry], read: ReadRows, round_: _Round, on_answers: Callable[[], None]
     ) -> None:
         answers: list[EntryAnswer] = []
         batches: dict[type, list[tuple[OutboxEntry, Request]]] = {kind: [] for kind in (*_METHODS, Freeze)}
@@ -180,11 +184,9 @@ class Sender[Tx]:
         for kind in _METHODS:
             if batches[kind]:
                 answers += await self._send(batches[kind], round_)
-        own: list[EntryAnswer] = []
-        for answer in answers:
-            is_left = answer.entry.handler and answer.entry.key in left_keys
-            (round_.report.unrecorded if is_left else own).append(answer)
-        await self._recorder.record(own, round_.lineage, round_.report)
+        if not round_.report.unreached:
+            on_answers()
+        await self._recorder.record(answers, round_.lineage, round_.report)
         for entry, freeze in batches[Freeze]:
             await self._freeze(entry, freeze, round_)
 
@@ -221,6 +223,8 @@ class Sender[Tx]:
                 if await self._store.execute(tx, statements.LOCK, **row, lineage=round_.lineage):
                     (outcome,) = await create_all(controller, [freeze], round_.deadline_s)
                     entry = _with_outcome(entry, outcome)
+                    if entry.handler:
+                        await self._store.go_on_alone(tx)
                     answered = await self._recorder.answer(tx, [EntryAnswer(entry)], round_.lineage, round_.report)
         except Exception as error:  # noqa: BLE001 - a handler may raise anything
             await self._fail([entry], cause_of(error), round_)

@@ -50,6 +50,9 @@ _IS_LISTED_AND_UNLOCKED: Final = f"number {_AMONG}{_UNLOCKED}))"
 # The conditions of two partial indexes. The databases use such an index only if a statement repeats its condition.
 IS_UNNAMED: Final = "kind = 'request' AND name IS NULL"
 IS_PRUNABLE: Final = "answered_at IS NOT NULL AND digest IS NULL AND NOT (state = 'review')"
+# SQLite would take the index of the names for the unnamed rows, and so pass all events.
+_BY_UNNAMED: Final = "/* by the index of unnamed rows */"
+_IS_SERIALIZABLE: Final = "current_setting('transaction_isolation') = 'serializable'"
 # The first waiting row of the key in `v`. With `=`, PostgreSQL may choose the primary key, and pass all answered rows.
 _FIRST_OF_KEY: Final = """SELECT e.number FROM raftpay_outbox e
     WHERE e.answered_at IS NULL AND e.key BETWEEN v.value ->> 1 AND v.value ->> 1 ORDER BY e.key, e.number LIMIT 1"""
@@ -64,12 +67,21 @@ def for_sqlite(statement: str) -> str:
     """Return a statement in SQLite's dialect. That needs no row locks, because it has one writer at a time."""
     statement = statement.replace(_ROWS, "json_each(:rows)").replace(_AMONG, "IN (SELECT * FROM (")
     statement = statement.replace(_NOW, ":now").replace("strpos(", "instr(")
+    statement = statement.replace(_BY_UNNAMED, "INDEXED BY raftpay_outbox_unnamed").replace(_IS_SERIALIZABLE, "FALSE")
     return statement.replace(_LOCKED, "").replace(" SKIP LOCKED", "")
 
 
-# Only PostgreSQL gets this one. It holds until the end of the transaction.
-LIMIT_LOCK_WAITS: Final = "SELECT set_config('lock_timeout', :milliseconds, TRUE)"
+# Only PostgreSQL gets these. They hold until the end of the transaction, and store.py explains them.
 
+_LIMIT_LOCK_WAITS: Final = "set_config('lock_timeout', :milliseconds, TRUE)"
+# The key of an advisory lock: "raftpay" in ASCII.
+_HANDLERS_LOCK: Final = int.from_bytes(b"raftpay")
+BEGIN_PLAIN: Final = f"SELECT {_LIMIT_LOCK_WAITS}, current_setting('transaction_isolation')"
+RAISE_ISOLATION: Final = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"
+BEGIN_BESIDE_OTHERS: Final = f"SELECT {_LIMIT_LOCK_WAITS}, pg_advisory_xact_lock_shared({_HANDLERS_LOCK})"
+# All handlers wait for this transaction, so the database ends it if its process hangs.
+BEGIN_ALONE: Final = f"""SELECT {_LIMIT_LOCK_WAITS}, set_config('idle_in_transaction_session_timeout', '10s', TRUE),
+    pg_advisory_xact_lock({_HANDLERS_LOCK})"""
 
 # The state.
 
@@ -95,24 +107,27 @@ _NAME_IN_BODY: Final = (
 def _find(columns: str) -> str:
     """Takes pairs of a name and its id. Returns the rows that have or might get such a name, each with that name."""
     return f"""SELECT {columns}, name FROM raftpay_outbox WHERE name {_AMONG}SELECT v.value ->> 0 FROM {_ROWS} v))
-        UNION ALL SELECT {columns}, {_NAME_IN_BODY} FROM raftpay_outbox
+        UNION ALL SELECT {columns}, {_NAME_IN_BODY} FROM raftpay_outbox {_BY_UNNAMED}
         WHERE {IS_UNNAMED} AND request_id {_AMONG}SELECT v.value ->> 1 FROM {_ROWS} v))"""
 
 
 # ON CONFLICT alone would wait for a handler that is at work on the first row, and that may wait for the caller's locks.
+# But under SERIALIZABLE, looking first would make transactions conflict that add neighbouring ids.
 ADD: Final = f"""INSERT INTO raftpay_outbox (name, key, kind, request_id, body, handler, data, needs, traceparent,
         ledger_time, {_NEW})
     SELECT CAST(:name AS TEXT), :key, :kind, CAST(:request_id AS TEXT), :body, :handler, :data, CAST(:needs AS BIGINT),
         CAST(:traceparent AS TEXT), 0, {_NEW_VALUES}
-    WHERE NOT EXISTS (SELECT 1 FROM raftpay_outbox WHERE name = CAST(:name AS TEXT) OR ({IS_UNNAMED}
-        AND request_id = CAST(:request_id AS TEXT) AND {_NAME_IN_BODY} = CAST(:name AS TEXT)))
+    WHERE ({_IS_SERIALIZABLE} OR NOT EXISTS (SELECT 1 FROM raftpay_outbox WHERE name = CAST(:name AS TEXT)))
+        AND NOT EXISTS (SELECT 1 FROM raftpay_outbox {_BY_UNNAMED} WHERE {IS_UNNAMED}
+            AND request_id = CAST(:request_id AS TEXT) AND {_NAME_IN_BODY} = CAST(:name AS TEXT))
     ON CONFLICT (name) DO NOTHING RETURNING number, added_at"""
 FIND: Final = _find(f"{ENTRY}, digest, name IS NOT NULL")
-UNNAMED: Final = f"SELECT request_id FROM raftpay_outbox WHERE {IS_UNNAMED} ORDER BY request_id LIMIT :limit"
+UNNAMED: Final = f"""SELECT request_id FROM raftpay_outbox {_BY_UNNAMED}
+    WHERE {IS_UNNAMED} ORDER BY request_id LIMIT :limit"""
 NAME: Final = f"""UPDATE raftpay_outbox SET name = v.value ->> 1, handler = v.value ->> 2,
         result = CASE WHEN state = 'waiting' AND result = '' THEN v.value ->> 3 ELSE result END
-    FROM (SELECT value FROM {_ROWS}) v WHERE {_IS_LISTED_AND_UNLOCKED} AND number = {_NUMBER} AND name IS NULL
-    RETURNING number"""
+    FROM (SELECT value FROM {_ROWS}) v WHERE {_IS_LISTED_AND_UNLOCKED} AND number = {_NUMBER}
+        AND COALESCE(name, '') = '' RETURNING number"""
 
 # Sending.
 

@@ -80,4 +80,6 @@ class Subscriptions[Tx]:
             rows = await self._store.execute(tx, statements.UNSUBSCRIBE, handler=name, rows=self._handlers.pairs)
             if rows:
                 await self._store.execute(tx, statements.END_STALL)
+        if not rows and (lacking := await self.renew()):
+            raise OutboxError(f"nothing was unsubscribed: found {name!r}, but this program lacks {', '.join(lacking)}")
         return sorted(kind for (kind,) in rows)

@@ -1,11 +1,8 @@
 """Sends entries from the process that has added them, for callers that wait for their outcomes.
 
 Concurrent callers share the work. They queue up, and the first becomes the *leader*: it sends one round for everybody
-in the queue, with one read and one request to the ledger. It then makes the next in the queue leader. No thread or task
-runs in the background, so nothing has to be started or stopped.
-
-With PostgreSQL, each caller then runs its own entry's handler. The handlers so run side by side, and one that waits for
-a lock delays nobody else. SQLite has one writer at a time, so there the leader runs them all.
+in the queue, with one read and one request to the ledger, and runs their handlers one after another. It then makes the
+next in the queue leader. No thread or task runs in the background, so nothing has to be started or stopped.
 """
 
 import asyncio
@@ -23,9 +20,9 @@ from raftpay import ClientError
 from raftpay.outbox.binding import LedgerBinding
 from raftpay.outbox.dependencies import Blocker
 from raftpay.outbox.entries import OutboxEntry
-from raftpay.outbox.recording import BatchReport, EntryAnswer, Recorder, is_outage
+from raftpay.outbox.recording import BatchReport, is_outage
 from raftpay.outbox.sending import BATCH, ReadRows, Sender
-from raftpay.outbox.store import LOCK_WAIT_S, OutboxStore, absent_error, caller_ends_s, log, result_of
+from raftpay.outbox.store import OutboxStore, absent_error, caller_ends_s, log, result_of
 
 _OUTAGE_PAUSE_S: Final = 0.1
 # The pause of a caller whose entry another process is answering.
@@ -57,15 +54,6 @@ class AsyncSignal:
         return self._event.is_set()
 
 
-@dataclass(frozen=True, slots=True)
-class _HandOver:
-    """An answer that a leader has left to a waiter. `ended` is set once that has recorded it, or has given up."""
-
-    answer: EntryAnswer
-    lineage: str
-    ended: WakeSignal
-
-
 @dataclass(eq=False, slots=True)
 class _Waiter:
     """A caller that waits for `entry`, or for all entries of its key if that is None."""
@@ -76,7 +64,6 @@ class _Waiter:
     signal: WakeSignal
     # The entries of other keys that must be answered first. Each is for the sake of the one before it.
     blockers: list[Blocker] = field(default_factory=list)
-    hand_over: _HandOver | None = None
     # True if another round would not help.
     is_finished: bool = False
     is_absent: bool = False
@@ -132,18 +119,15 @@ class _Queue:
     callers: set[_Waiter] = field(default_factory=set)
     waiters: dict[_Waiter, None] = field(default_factory=dict)
     leader: _Waiter | None = None
-    # By the key of their entries. The other callers of such a key wait for the end.
-    hand_overs: dict[str, _HandOver] = field(default_factory=dict)
     # When the first of the requests began that the ledger has not answered, and who may outwait that silence.
     silent_since_s: float | None = None
     patient: set[_Waiter] = field(default_factory=set)
 
-    def end_hand_over(self, waiter: _Waiter) -> None:
-        with self.lock:
-            if hand_over := waiter.hand_over:
-                waiter.hand_over = None
-                del self.hand_overs[hand_over.answer.entry.key]
-                hand_over.ended.set()
+    def note_request(self) -> None:
+        self.silent_since_s = self.silent_since_s or time.monotonic()
+
+    def note_answer(self) -> None:
+        self.silent_since_s = None
 
     def leave(self, waiter: _Waiter) -> None:
         with self.lock:
@@ -151,7 +135,6 @@ class _Queue:
             self.patient.discard(waiter)
             if not self.callers:
                 self.silent_since_s = None
-        self.end_hand_over(waiter)
 
     def is_one_too_many(self, waiter: _Waiter) -> bool:
         """Return whether the ledger is silent, and enough other callers are waiting for it."""
@@ -165,18 +148,11 @@ class _Queue:
 
 class SharedWaits[Tx]:
     def __init__(
-        self,
-        store: OutboxStore[Tx],
-        binding: LedgerBinding[Tx],
-        sender: Sender[Tx],
-        recorder: Recorder[Tx],
-        *,
-        signal: Callable[[], WakeSignal],
+        self, store: OutboxStore[Tx], binding: LedgerBinding[Tx], sender: Sender[Tx], signal: Callable[[], WakeSignal]
     ) -> None:
         self._store = store
         self._binding = binding
         self._sender = sender
-        self._recorder = recorder
         self._new_signal = signal
         self._queue = _Queue()
 
@@ -203,12 +179,7 @@ class SharedWaits[Tx]:
     async def _take_rounds(self, queue: _Queue, waiter: _Waiter) -> None:
         while not self._must_make_room(queue, waiter):
             await self._take_part(queue, waiter)
-            if waiter.hand_over:
-                await self._record(waiter, waiter.hand_over)
-                queue.end_hand_over(waiter)
-            elif (other := queue.hand_overs.get(waiter.next_key)) and not waiter.is_finished:
-                await result_of(other.ended.wait(min(waiter.left_s, threading.TIMEOUT_MAX)))
-            elif waiter.pause_s:
+            if waiter.pause_s:
                 await result_of(self._new_signal().wait(min(waiter.pause_s, waiter.left_s)))
             if waiter.is_finished or waiter.left_s <= 0:
                 return
@@ -267,57 +238,22 @@ class SharedWaits[Tx]:
         waiters = [waiter for waiter in waiters if not waiter.is_finished]
         if not waiters or (left_s := ends_s - time.monotonic()) <= 0:
             return
-        queue.silent_since_s = queue.silent_since_s or time.monotonic()
         if read.lineage is None:
+            queue.note_request()
             is_paused = bool((await self._binding.state(left_s)).pause)
+            queue.note_answer()
             for waiter in waiters:
                 waiter.is_finished |= is_paused
-        elif await self._send_heads(queue, _by_head(queue, waiters, read), read, ends_s):
             return
-        queue.silent_since_s = None
-
-    async def _send_heads(self, queue: _Queue, by_key: dict[str, list[_Waiter]], read: ReadRows, ends_s: float) -> bool:
-        """Send the head of each of these keys, tell its waiters, and return whether the ledger has stayed silent."""
-        left_keys = () if self._store.adapter.is_sqlite else by_key
-        report = await self._sender.process([read.heads[key] for key in by_key], read, ends_s, left_keys=left_keys)
-        unrecorded = {answer.entry.key: answer for answer in report.unrecorded}
-        for key, waiters in by_key.items():
-            if answer := unrecorded.get(key):
-                assert read.lineage is not None
-                _hand_over(queue, waiters, _HandOver(answer, read.lineage, self._new_signal()))
+        heads: dict[_Waiter, OutboxEntry] = {}
+        for waiter in waiters:
+            head = read.heads[waiter.next_key]
+            if blocker := read.blockers.get(head.number):
+                waiter.blockers.append(blocker)
             else:
-                for waiter in waiters:
-                    waiter.take_report(read.heads[key], report)
-        return bool(report.unreached)
-
-    async def _record(self, waiter: _Waiter, hand_over: _HandOver) -> None:
-        """A handler that waits for a lock keeps its other locks meanwhile, so it lets go of them now and then."""
-        report = BatchReport()
-        try:
-            await self._recorder.record_one(hand_over.answer, hand_over.lineage, report, LOCK_WAIT_S)
-        except Exception as error:  # noqa: BLE001 - the entry is committed, so its caller must not think it failed
-            log.warning("an entry keeps waiting: %s", error, exc_info=True)
-            waiter.is_finished = True
-        else:
-            waiter.take_report(hand_over.answer.entry, report)
-            waiter.is_finished &= not report.has_met_lock
-
-
-def _by_head(queue: _Queue, waiters: list[_Waiter], read: ReadRows) -> dict[str, list[_Waiter]]:
-    """Return the waiters whose next entry can be sent now, by its key. Another waiter learns what blocks its entry."""
-    by_key: dict[str, list[_Waiter]] = {}
-    for waiter in waiters:
-        if blocker := read.blockers.get(read.heads[waiter.next_key].number):
-            waiter.blockers.append(blocker)
-        elif waiter.next_key not in queue.hand_overs:
-            by_key.setdefault(waiter.next_key, []).append(waiter)
-    return by_key
-
-
-def _hand_over(queue: _Queue, waiters: list[_Waiter], hand_over: _HandOver) -> None:
-    """Give an answer to its entry's own caller, or else to another of its key. If all have left, a worker finds it."""
-    entry = hand_over.answer.entry
-    with queue.lock:
-        if present := [waiter for waiter in waiters if waiter in queue.callers]:
-            chosen = max(present, key=lambda waiter: waiter.is_for(entry))
-            chosen.hand_over = queue.hand_overs[entry.key] = hand_over
+                heads[waiter] = head
+        queue.note_request()
+        entries = sorted({head.number: head for head in heads.values()}.values(), key=lambda head: head.number)
+        report = await self._sender.process(entries, read, ends_s, on_answers=queue.note_answer)
+        for waiter, head in heads.items():
+            waiter.take_report(head, report)

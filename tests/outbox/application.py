@@ -139,7 +139,8 @@ class Application:
         if self.adapter != "django":
             return tx.execute(sa.text(statement), values)
         with connections[tx].cursor() as cursor:
-            return cursor.execute(re.sub(r":(\w+)", r"%(\1)s", statement), values)
+            cursor.execute(re.sub(r":(\w+)", r"%(\1)s", statement), values)
+            return cursor.fetchall() if cursor.description else None
 
     @contextmanager
     def transaction(self):

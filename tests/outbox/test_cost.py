@@ -31,14 +31,14 @@ def templates():
     return {}
 
 
-def work_of_a_round(app):
+def work_of(app, call):
     """Return the rows that PostgreSQL has read, or a hundredth of SQLite's steps."""
     if app.is_sqlite:
         steps = []
         sa.event.listen(
             app.engine, "checkout", lambda driver, *_: driver.set_progress_handler(lambda: steps.append(0), 100)
         )
-        assert app.outbox.work()
+        assert call()
         return len(steps)
 
     def rows_read():
@@ -46,7 +46,7 @@ def work_of_a_round(app):
         return app.sql(ROWS_READ)[0]
 
     before = rows_read()
-    assert app.outbox.work()
+    assert call()
     return rows_read() - before
 
 
@@ -65,10 +65,23 @@ def test_a_round_costs_what_its_batch_does(app, key, statistics):
 
     tracemalloc.start()
     try:
-        work = work_of_a_round(app)
+        work = work_of(app, app.outbox.work)
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
 
     assert 0 < work < 30 * BATCH
     assert peak_bytes < 2_000_000
+
+
+def test_an_order_costs_as_little_beside_many_events(app):
+    app.wait(app.add(Transfer("seed", "bank", "shop", 1)))
+    app.sql(FILL.format(key="'k'", state="done", due_at="NULL", answered_at="answered_at"), count=30_000)
+    app.sql("UPDATE raftpay_outbox SET kind = 'event', name = NULL WHERE key = 'k'")
+    if not app.is_sqlite:
+        app.sql("ANALYZE")
+
+    def order():
+        return app.wait(app.add(Transfer("a", "bank", "shop", 1))) and app.outbox.get("a")
+
+    assert work_of(app, order) < 100

@@ -112,10 +112,43 @@ def test_an_engine_with_one_connection_pays_nothing_before_the_commit(new_engine
         entry = outbox.add(db, GIFT)
         with pytest.raises(OutboxError, match="inside your transaction"):
             outbox.wait(entry)
+        with pytest.raises(OutboxError, match="inside your transaction"):
+            outbox.get("a")
 
     assert ledger.lookup_transfers(["a"]) == [None]
     assert outbox.wait(entry).state == "done"
     outbox.close()
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("setup", [("blocking", "psycopg")])
+def test_serializable_transactions_that_add_different_ids_do_not_conflict(app, ledger):
+    sessions = sessionmaker(app.engine.execution_options(isolation_level="SERIALIZABLE"))
+    outbox = Outbox(sessions, ledger)
+
+    with sessions.begin() as first, sessions.begin() as second:
+        for number in range(4):
+            db = (first, second)[number % 2]
+            db.execute(sa.text("SET LOCAL enable_seqscan = off"))  # as with a table that is not tiny
+            outbox.add(db, Transfer(f"t{number}", "bank", "shop", 1))
+
+    assert app.health().waiting == 4
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("setup", [("blocking", "psycopg")])
+def test_a_handler_runs_inside_the_transaction_of_an_applications_test(app, ledger):
+    with app.engine.connect() as connection, connection.begin() as outer:
+        outbox = Outbox(sessions := sessionmaker(connection), ledger)
+        handler = outbox.handler(lambda db, entry: None)
+        with sessions.begin() as db:
+            entry = outbox.add(db, GIFT, then=handler)
+
+        assert outbox.wait(entry, 60).state == "done"
+        outbox.close()
+        outer.rollback()
+
+    assert app.sql("SELECT number FROM raftpay_outbox") == []
 
 
 @pytest.mark.medium

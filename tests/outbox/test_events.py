@@ -114,6 +114,8 @@ def test_events_wait_in_plain_sight_until_a_lost_handler_is_unsubscribed(start_a
 
     assert (new.work()[1:], new.health().is_ok) == ([], False)
     assert "lacks watch for hold.placed" in new.health().stalled
+    with pytest.raises(OutboxError, match="found 'wacth', but this program lacks watch"):
+        new(new.outbox.unsubscribe("wacth"))
     assert new(new.outbox.unsubscribe("watch")) == sorted({"transfer.made", "hold.placed"} - {*kinds})
     assert (new.work()[1:], new.health().is_ok) == (["transfer.reversed refund"], True)
 

@@ -51,11 +51,9 @@ def update_row(app):
     """A handler that updates the row of `handled` whose text is its entry's key."""
 
     def update_row(tx, entry):
-        began.set()
         app.execute(tx, "UPDATE handled SET what = what || ' done' WHERE what = :key", key=entry.key)
 
     handler = app.outbox.handler(app.native(update_row))
-    handler.began = began = threading.Event()
     app.sql("INSERT INTO handled (what) VALUES ('locked 1'), ('locked 2'), ('free')")
     app.work()
     return handler
@@ -75,17 +73,38 @@ def test_a_locked_row_delays_only_its_own_key_and_shows_in_the_health(app, updat
 
 
 @ON_POSTGRES
-def test_a_caller_waits_for_a_lock_without_delaying_other_callers(app, update_row, threads):
-    entry = app.add(gift("a"), key="locked 1", then=update_row)
+def test_callers_whose_row_is_locked_leave_the_connections_and_the_time_to_others(app, update_row, threads):
+    def order(id_, key):
+        return app.wait(app.add(gift(id_), key=key, then=update_row), 120).state
 
     with holding(app, "SELECT * FROM handled WHERE what <> 'free' FOR UPDATE"):
-        callers = [threads(app.wait, entry, 120) for _ in range(3)]
-        assert update_row.began.wait(60)
-        assert app.wait(app.add(gift("b"), key="free", then=update_row)).state == "done"
-        assert not any(caller.done() for caller in callers)
+        callers = [threads(order, f"g{number}", f"locked {1 + number % 2}") for number in range(16)]
+        assert order("other", "free") == "done"
+        assert [caller.result() for caller in callers] == ["waiting"] * 16
 
-    assert [caller.result().state for caller in callers] == ["done"] * 3
-    assert app.handled() == ["locked 1 done", "locked 2", "free done"]
+    assert app.work() == ["locked 1 done", "locked 2 done", "free done"]
+
+
+@ON_POSTGRES
+def test_after_a_retry_has_waited_for_a_lock_in_vain_other_retries_hardly_wait(app, update_row):
+    def note_limit(tx, entry):
+        app.execute(tx, "INSERT INTO handled (what) SELECT current_setting('lock_timeout')")
+
+    handler = app.outbox.handler(app.native(note_limit))
+
+    def limit_of(id_, attempts):
+        entry = app.add(gift(id_), then=handler)
+        app.sql("UPDATE raftpay_outbox SET attempts = :attempts WHERE key = :key", attempts=attempts, key=id_)
+        app.wait(entry)
+        return app.handled()[-1]
+
+    before = [limit_of("a", 0), limit_of("b", 1), limit_of("c", 100)]
+    app.add(gift("stuck"), key="locked 1", then=update_row)
+    app.sql("UPDATE raftpay_outbox SET attempts = 3 WHERE key = 'locked 1'")
+    with holding(app, "SELECT * FROM handled WHERE what = 'locked 1' FOR UPDATE"):
+        app.work()
+
+    assert (before, limit_of("d", 0), limit_of("e", 100)) == (["250ms", "500ms", "2s"], "250ms", "10ms")
 
 
 @ON_POSTGRES

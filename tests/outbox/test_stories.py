@@ -28,7 +28,7 @@ async def record_together(recorder, answers, lineage, report):
         await recorder._commit(answers, lineage, report, 1.0)
     except Exception:  # noqa: BLE001
         for answer in answers:
-            await recorder.record_one(answer, lineage, report, 1.0)
+            await recorder._record_one(answer, lineage, report)
 
 
 def unguarded(*_):

@@ -131,6 +131,9 @@ class _Sessions:
             listeners: Any = session.dispatch.after_commit.for_modify(session.dispatch)
             listeners.parent_listeners, listeners.listeners = (), deque(map(shielded, listeners))
 
+    def is_nested(self, tx: Session | AsyncSession) -> bool:
+        return isinstance(tx.info[self], Connection)
+
     def try_join(self) -> None:
         """A caller has to name its session."""
 
@@ -138,8 +141,8 @@ class _Sessions:
         """With most pools, the outbox has connections of its own, which do not see the caller's uncommitted entry."""
         if any(transaction.is_active for transaction in self._shared):
             raise OutboxError(
-                "the outbox cannot send inside your transaction, which may still be rolled back, because this engine "
-                "has only one connection. Call this after your commit"
+                "the outbox cannot work inside your transaction, which may still be rolled back, because this engine "
+                "has only one connection. Call this after your commit, or give your session to `get`"
             )
 
     def is_short_of_connections(self) -> bool:

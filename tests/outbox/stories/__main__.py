@@ -1,6 +1,7 @@
 """`python -m tests.outbox.stories COUNT`: plays fresh stories with the outbox and its model, and compares them."""
 
 import argparse
+import gc
 import secrets
 import sys
 import tempfile
@@ -13,6 +14,9 @@ from tests.outbox.postgres import new_database, running_postgres
 from tests.outbox.stories.judge import faults_of
 from tests.outbox.stories.stages import LocalStage, RealStage
 
+# A story with asyncio takes twice as long, and the same code runs its statements as in a blocking one.
+ROTATION = ("blocking", "django", "async", "blocking", "django", "django")
+
 
 def main(options, stack):
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -20,25 +24,27 @@ def main(options, stack):
         postgres = stack.enter_context(running_postgres("fsync = off"))
         cluster = stack.enter_context(LocalCluster(folder / "cluster"))
         cluster.wait_ready()
-    stages = []
+    stages = {}
     for adapter in ADAPTERS:
         (own := folder / adapter).mkdir()
         if options.real:
             stage = RealStage(adapter, own, new_database(postgres), cluster.addresses)
         else:
             stage = LocalStage(adapter, own)
-        stages.append(stack.enter_context(closing(stage)))
+        stages[adapter] = stack.enter_context(closing(stage))
+    gc.freeze()
     failed_count = 0
     for seed in range(options.seed, options.seed + options.count):
+        adapter = ROTATION[seed % len(ROTATION)]
         repeat = f"python -m tests.outbox.stories 1 --seed {seed}{' --real' * options.real}"
         try:
-            faults = faults_of(seed, stages[seed % len(stages)])
+            faults = faults_of(seed, stages[adapter])
         except Exception as error:
             error.add_note(repeat)
             raise
         if faults:
             failed_count += 1
-            print(f"{repeat}  # {ADAPTERS[seed % len(stages)]}", *faults, sep="\n    ", flush=True)
+            print(f"{repeat}  # {adapter}", *faults, sep="\n    ", flush=True)
     print(f"{options.count - failed_count} of {options.count} stories from seed {options.seed} agree with the model.")
     return failed_count
 

@@ -91,6 +91,11 @@ class DjangoShop:
         customer.credits = F("credits") + 10
         customer.save()
 
+    def add(self, db, id_, name):
+        customer = Customer.objects.using(db).get(id=name)
+        customer.credits += 10
+        customer.save()
+
     def add_under_lock(self, db, id_, name):
         customer = Customer.objects.using(db).select_for_update().get(id=name)
         customer.credits += 10

@@ -92,7 +92,7 @@ class Model:
         self.rows[id_] = (self.states[id_], mark)
         for action in order.actions:
             match action:
-                case "increment" | "add_under_lock" | "commit":
+                case "increment" | "add" | "add_under_lock" | "commit":
                     self.credits[customer] += 10
                 case "copy" | "refresh" | "expire_all":
                     mark = self.credits[customer]

@@ -15,8 +15,8 @@ from raftpay import Account, AccountFlag, Condition, Transaction, Transfer, Tran
 CUSTOMERS = ("ann", "ben")
 # What the manuals of SQLAlchemy and Django teach. Each shop and the model have a method of each name.
 ACTIONS = (
-    *("increment", "increment", "add_under_lock", "copy", "refresh", "expire_all", "bulk_update", "count"),
-    *("savepoint", "commit", "callback", "failing_callback", "follow_up", "bonus", "second_database"),
+    *("increment", "increment", "add", "add_under_lock", "copy", "refresh", "expire_all", "count"),
+    *("bulk_update", "savepoint", "commit", "callback", "failing_callback", "follow_up", "bonus", "second_database"),
 )
 FAULTS = ("crash", "database_error", "crash_after_reply", "lost_reply", "lost_request")
 # An id that the ledger has before the story begins, and the accounts that it has. One of them is frozen.

@@ -125,6 +125,9 @@ class SqlAlchemyShop:
     def increment(self, db, id_, name):
         db.get_one(Customer, name).credits = Customer.credits + 10
 
+    def add(self, db, id_, name):
+        db.get_one(Customer, name).credits += 10
+
     def add_under_lock(self, db, id_, name):
         db.get_one(Customer, name, with_for_update=True).credits += 10
 
