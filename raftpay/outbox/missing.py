@@ -132,7 +132,6 @@ class MissingEntries[Tx]:
         for entry in done:
             async with self._store.transaction() as tx:
                 if await self._store.execute(tx, statements.GIVE_UP_DONE, number=entry.number) and on_lost:
-                    await self._store.go_on_alone(tx)
                     await self._store.run_handler(tx, on_lost, replace(entry, state="lost"))
             log.error("entry %d (%s) was done, and is now lost for good", entry.number, entry.request_id)
 

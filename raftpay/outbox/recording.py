@@ -1,7 +1,8 @@
 """Records answers, and records failures.
 
-Each handler has the transaction that records its answer to itself. Only answers without a handler share one. A handler
-first runs beside those of other processes, and after a conflict it runs alone (`Separation` in store.py).
+Each handler has the transaction that records its answer to itself. Only answers without a handler share one. The
+isolation level is the application's own: under a higher one, a handler that locks a row would not see what the lock's
+last holder has committed.
 
 Two processes may hold an answer for the same entry. A conditional update decides which of them runs the handler.
 """
@@ -19,7 +20,7 @@ from msgspec.structs import replace
 from raftpay import BooksRestored, Change, ClientError, Rejected
 from raftpay.outbox import statements
 from raftpay.outbox.entries import OutboxEntry, OutboxError, check_key
-from raftpay.outbox.store import LOCK_WAIT_S, OutboxStore, Separation, caller_ends_s, log
+from raftpay.outbox.store import LOCK_WAIT_S, OutboxStore, caller_ends_s, log
 from raftpay.support.backoff import backoff_s
 
 _PAUSE_S_FIRST: Final = 1.0
@@ -36,8 +37,6 @@ _RESTORED: Final = "The ledger was recovered. This entry is sent when the outbox
 # PostgreSQL's codes for a serialization failure and a deadlock, and for a lock that was not granted in time.
 _CONFLICTS: Final = ("40001", "40P01")
 _LOCK_TIMEOUTS: Final = ("55P03",)
-# Its code for an isolation level that comes too late, because the application begins each transaction with a query.
-_TOO_LATE: Final = ("25001",)
 _CONFLICT_RETRIES: Final = 3
 
 
@@ -80,7 +79,6 @@ class Recorder[Tx]:
         self._store = store
         self._handlers: dict[tuple[str, bool], Callable[[Tx, Any], object]] = {}
         self._names: dict[Callable[[Tx, Any], object], str] = {}
-        self._first_separation = Separation.BESIDE_OTHERS
         # Until this monotonic time, no retry waits long for a lock.
         self._rest_ends_s = 0.0
 
@@ -124,16 +122,12 @@ class Recorder[Tx]:
         lock_wait_s = min(_LOCK_WAIT_S_FIRST * 2 ** min(entry.attempts, 10), LOCK_WAIT_S)
         if report.has_met_lock or (entry.attempts and time.monotonic() < self._rest_ends_s):
             lock_wait_s = _LOCK_WAIT_S_MIN
-        separation = self._first_separation
         for retries_left in range(_CONFLICT_RETRIES, -1, -1):
             try:
-                await self._commit([answer], lineage, report, lock_wait_s, separation=separation)
+                await self._commit([answer], lineage, report, lock_wait_s)
             except Exception as error:  # noqa: BLE001 - a handler may raise anything
-                if _has_code(error, _TOO_LATE):
-                    self._first_separation = Separation.ALONE
-                if retries_left and _has_code(error, _CONFLICTS + _TOO_LATE):
-                    log.info("%s is tried again at once, after %s", _subject([answer]), error_text(error))
-                    separation = Separation.ALONE
+                if retries_left and _has_code(error, _CONFLICTS):
+                    log.warning("%s is tried again at once, after %s", _subject([answer]), error_text(error))
                     continue
                 if _has_code(error, _LOCK_TIMEOUTS):
                     report.has_met_lock = True
@@ -143,16 +137,9 @@ class Recorder[Tx]:
             return
 
     async def _commit(
-        self,
-        answers: Sequence[EntryAnswer],
-        lineage: str,
-        report: BatchReport,
-        lock_wait_s: float,
-        *,
-        separation: Separation = Separation.NONE,
+        self, answers: Sequence[EntryAnswer], lineage: str, report: BatchReport, lock_wait_s: float
     ) -> None:
-        has_handler = bool(answers[0].entry.handler)
-        async with self._store.transaction(lock_wait_s, separation if has_handler else Separation.NONE) as tx:
+        async with self._store.transaction(lock_wait_s) as tx:
             answered = await self.answer(tx, answers, lineage, report)
         report.answered += answered
 

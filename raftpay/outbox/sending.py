@@ -223,8 +223,6 @@ class Sender[Tx]:
                 if await self._store.execute(tx, statements.LOCK, **row, lineage=round_.lineage):
                     (outcome,) = await create_all(controller, [freeze], round_.deadline_s)
                     entry = _with_outcome(entry, outcome)
-                    if entry.handler:
-                        await self._store.go_on_alone(tx)
                     answered = await self._recorder.answer(tx, [EntryAnswer(entry)], round_.lineage, round_.report)
         except Exception as error:  # noqa: BLE001 - a handler may raise anything
             await self._fail([entry], cause_of(error), round_)

@@ -71,17 +71,8 @@ def for_sqlite(statement: str) -> str:
     return statement.replace(_LOCKED, "").replace(" SKIP LOCKED", "")
 
 
-# Only PostgreSQL gets these. They hold until the end of the transaction, and store.py explains them.
-
-_LIMIT_LOCK_WAITS: Final = "set_config('lock_timeout', :milliseconds, TRUE)"
-# The key of an advisory lock: "raftpay" in ASCII.
-_HANDLERS_LOCK: Final = int.from_bytes(b"raftpay")
-BEGIN_PLAIN: Final = f"SELECT {_LIMIT_LOCK_WAITS}, current_setting('transaction_isolation')"
-RAISE_ISOLATION: Final = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"
-BEGIN_BESIDE_OTHERS: Final = f"SELECT {_LIMIT_LOCK_WAITS}, pg_advisory_xact_lock_shared({_HANDLERS_LOCK})"
-# All handlers wait for this transaction, so the database ends it if its process hangs.
-BEGIN_ALONE: Final = f"""SELECT {_LIMIT_LOCK_WAITS}, set_config('idle_in_transaction_session_timeout', '10s', TRUE),
-    pg_advisory_xact_lock({_HANDLERS_LOCK})"""
+# Only PostgreSQL gets this one. It holds until the end of the transaction.
+LIMIT_LOCK_WAITS: Final = "SELECT set_config('lock_timeout', :milliseconds, TRUE)"
 
 # The state.
 

@@ -6,7 +6,6 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from contextvars import ContextVar
-from enum import Enum, auto
 from inspect import isawaitable
 from typing import Any, Final, Protocol
 
@@ -27,19 +26,6 @@ _TIME_LEFT_S_MIN: Final = 0.02
 caller_ends_s: Final[ContextVar[float | None]] = ContextVar("raftpay_outbox_wait", default=None)
 
 
-class Separation(Enum):
-    """How a transaction is kept apart from the handlers of other processes, under PostgreSQL's READ COMMITTED.
-
-    At that level, two handlers that each read a row, add to it and write it back would lose one of the sums.
-    """
-
-    NONE = auto()
-    # It runs beside other handlers, but under REPEATABLE READ. So it fails if it would overwrite a change.
-    BESIDE_OTHERS = auto()
-    # It keeps READ COMMITTED, so that it succeeds even on a row that changes all the time. All other handlers wait.
-    ALONE = auto()
-
-
 class SqlAdapter[Tx](Protocol):
     """What the outbox needs from a database library. `Tx` is what handlers get, such as a session."""
 
@@ -55,9 +41,6 @@ class SqlAdapter[Tx](Protocol):
 
     async def execute(self, tx: Tx, statement: str, values: Mapping[str, object]) -> Rows:
         """Run a statement with `:name` parameters, and return its rows. Raises OutboxError outside a transaction."""
-
-    def is_nested(self, tx: Tx) -> bool:
-        """Return whether a transaction of the outbox lies inside that of an application's test."""
 
     def try_join(self) -> Tx | None:
         """Return the caller's own transaction, if the library has an implicit one and that is open."""
@@ -129,45 +112,24 @@ def _milliseconds(seconds: float) -> int:
     return math.ceil(min(1000 * seconds, 2**31 - 1))
 
 
-def _time_left_s() -> float | None:
-    """Return how long the caller of `wait` still waits, or None outside it."""
-    return None if (ends_s := caller_ends_s.get()) is None else max(ends_s - time.monotonic(), _TIME_LEFT_S_MIN)
-
-
 class OutboxStore[Tx]:
     def __init__(self, adapter: SqlAdapter[Tx]) -> None:
         self.adapter = adapter
-        self._is_read_committed = True
 
     @asynccontextmanager
-    async def transaction(
-        self, lock_wait_s: float = LOCK_WAIT_S, separation: Separation = Separation.NONE
-    ) -> AsyncIterator[Tx]:
+    async def transaction(self, lock_wait_s: float = LOCK_WAIT_S) -> AsyncIterator[Tx]:
         """Begin a transaction in which no wait for a lock outlasts a caller of `wait`.
 
         `lock_wait_s` is a further limit in PostgreSQL. SQLite has one lock for everything, so nothing could be done
         instead of waiting for it.
         """
-        async with self.adapter.transaction(_time_left_s()) as tx:
+        ends_s = caller_ends_s.get()
+        left_s = None if ends_s is None else max(ends_s - time.monotonic(), _TIME_LEFT_S_MIN)
+        async with self.adapter.transaction(left_s) as tx:
             if not self.adapter.is_sqlite:
-                await self._begin(tx, lock_wait_s, separation)
+                limit_ms = _milliseconds(min(lock_wait_s, left_s or math.inf))
+                await self.execute(tx, statements.LIMIT_LOCK_WAITS, milliseconds=str(limit_ms))
             yield tx
-
-    async def _begin(self, tx: Tx, lock_wait_s: float, separation: Separation) -> None:
-        limit = {"milliseconds": str(_milliseconds(min(lock_wait_s, _time_left_s() or math.inf)))}
-        if separation is Separation.NONE or not self._is_read_committed or self.adapter.is_nested(tx):
-            ((_, isolation),) = await self.execute(tx, statements.BEGIN_PLAIN, **limit)
-            self._is_read_committed = isolation.startswith("read ")
-        elif separation is Separation.ALONE:
-            await self.execute(tx, statements.BEGIN_ALONE, **limit)
-        else:
-            await self.execute(tx, statements.RAISE_ISOLATION)
-            await self.execute(tx, statements.BEGIN_BESIDE_OTHERS, **limit)
-
-    async def go_on_alone(self, tx: Tx) -> None:
-        """Give a transaction that has begun without a separation that of `Separation.ALONE`."""
-        if not self.adapter.is_sqlite:
-            await self._begin(tx, LOCK_WAIT_S, Separation.ALONE)
 
     async def execute(self, tx: Tx, statement: str, **values: object) -> Rows:
         if "rows" in values:

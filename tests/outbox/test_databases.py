@@ -58,6 +58,13 @@ def test_the_tables_can_be_in_a_schema(postgres, new_engine, pays, declared):
     assert pays(sessionmaker(engine))
 
 
+def test_a_naming_convention_may_rename_the_indexes(new_engine, pays, tmp_path):
+    add_tables(metadata := sa.MetaData(naming_convention={"ix": "ix_%(constraint_name)s"}))
+    metadata.create_all(engine := new_engine(f"sqlite:///{tmp_path}/db"))
+
+    assert pays(sessionmaker(engine))
+
+
 def test_with_two_schemas_an_outbox_must_be_told_its_own(new_engine, pays, tmp_path):
     add_tables(metadata := sa.MetaData())
     add_tables(sa.MetaData(schema="other"))

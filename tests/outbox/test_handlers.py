@@ -1,9 +1,7 @@
 """What a handler may do. The stories compare the work of ordinary handlers with a model."""
 
 import asyncio
-import contextlib
 import contextvars
-import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -59,45 +57,37 @@ def test_each_handler_has_a_transaction_of_its_own(app):
     assert len(set(app.work())) == 3
 
 
-@ON_POSTGRES
-@pytest.mark.parametrize("begins_with_query", [False, True], ids=["plain", "begins with a query"])
-def test_handlers_of_several_processes_lose_no_update_of_a_row_that_they_do_not_lock(start_app, begins_with_query):
-    """Each of them reads the row before any writes it, unless the outbox makes them take turns."""
-    apps, all_have_read = [start_app() for _ in range(3)], threading.Barrier(3)
+def test_the_handlers_of_one_process_lose_no_update_of_a_row_that_they_do_not_lock(app):
+    def add_one(tx, entry):
+        ((count,),) = app.execute(tx, "SELECT what FROM handled")
+        app.execute(tx, "UPDATE handled SET what = :sum", sum=str(int(count) + 1))
 
-    def order(app, id_):
-        def add_one(tx, entry):
-            ((count,),) = app.execute(tx, "SELECT what FROM handled")
-            with contextlib.suppress(threading.BrokenBarrierError):
-                all_have_read.wait(0.2)
-            all_have_read.abort()
-            app.execute(tx, "UPDATE handled SET what = :sum", sum=str(int(count) + 1))
-
-        if begins_with_query and app.adapter != "django":
-            engine = app.sessions.kw["bind"]
-            sa.event.listen(getattr(engine, "sync_engine", engine), "begin", lambda db: db.exec_driver_sql("SELECT 1"))
-        app.wait(app.add(gift(id_), then=app.outbox.handler(app.native(add_one))))
+    def wait(entry):
+        app.wait(entry)
         app.end_thread()
 
-    apps[0].sql("INSERT INTO handled (what) VALUES ('0')")
-    with ThreadPoolExecutor(3) as threads:
-        list(threads.map(order, apps, "abc"))
+    app.sql("INSERT INTO handled (what) VALUES ('0')")
+    handler = app.outbox.handler(app.native(add_one))
+    entries = [app.add(gift(f"g{number}"), then=handler) for number in range(12)]
+    with ThreadPoolExecutor(len(entries)) as threads:
+        list(threads.map(wait, entries))
 
-    assert apps[0].work() == ["3"]
+    assert app.work() == ["12"]
 
 
 @ON_POSTGRES
-def test_a_handler_succeeds_on_a_row_that_others_change_during_each_of_its_attempts(app):
-    def increment(tx, entry):
-        app.execute(tx, "SELECT 1")
+def test_a_handler_that_locks_a_row_sees_what_was_committed_before_it_got_the_lock(app):
+    def count_lines(tx, entry):
         with ThreadPoolExecutor(1) as view:
-            view.submit(contextvars.Context().run, app.sql, "UPDATE handled SET what = what || 'x'").result()
-        app.execute(tx, "UPDATE handled SET what = what || '1'")
+            view.submit(contextvars.Context().run, app.sql, "INSERT INTO handled (what) VALUES ('line')").result()
+        app.execute(tx, "SELECT 1 FROM handled WHERE what = 'order' FOR UPDATE")
+        app.execute(tx, "INSERT INTO handled (what) SELECT count(*) FROM handled WHERE what = 'line'")
 
-    app.sql("INSERT INTO handled (what) VALUES ('')")
+    app.sql("INSERT INTO handled (what) VALUES ('order')")
 
-    assert app.wait(app.add(gift("a"), then=app.outbox.handler(app.native(increment)))).state == "done"
-    assert app.handled() == ["xx1"]
+    app.wait(app.add(gift("a"), then=app.outbox.handler(app.native(count_lines))))
+
+    assert app.handled() == ["order", "line", "1"]
 
 
 def test_a_write_to_a_second_database_is_refused_and_a_read_is_not(app, elsewhere):

@@ -77,9 +77,6 @@ class _Adapter:
             cursor.execute(_for_django(statement, connection.vendor), values)
             return list(cursor.fetchall()) if cursor.description else []
 
-    def is_nested(self, tx: str) -> bool:
-        return len(connections[tx].atomic_blocks) > 1
-
     def try_join(self) -> str | None:
         return self._alias if connections[self._alias].in_atomic_block else None
 

@@ -131,9 +131,6 @@ class _Sessions:
             listeners: Any = session.dispatch.after_commit.for_modify(session.dispatch)
             listeners.parent_listeners, listeners.listeners = (), deque(map(shielded, listeners))
 
-    def is_nested(self, tx: Session | AsyncSession) -> bool:
-        return isinstance(tx.info[self], Connection)
-
     def try_join(self) -> None:
         """A caller has to name its session."""
 

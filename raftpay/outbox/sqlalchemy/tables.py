@@ -3,6 +3,7 @@
 from typing import Any, Final
 
 from sqlalchemy import BigInteger, Boolean, Column, Index, Integer, MetaData, Table, Text, text
+from sqlalchemy.schema import conv
 
 from raftpay.outbox.entries import OutboxError
 from raftpay.outbox.statements import IS_PRUNABLE, IS_UNNAMED
@@ -16,7 +17,9 @@ def add_tables(metadata: MetaData) -> None:
     """Declare the outbox's three tables beside yours, so that `create_all` or Alembic makes them."""
 
     def index(name: str, *columns: str, where: str) -> Index:
-        return Index(f"raftpay_outbox_{name}", *columns, postgresql_where=text(where), sqlite_where=text(where))
+        # A statement names this one, so no naming convention may change it.
+        full_name = conv("raftpay_outbox_unnamed") if name == "unnamed" else f"raftpay_outbox_{name}"
+        return Index(full_name, *columns, postgresql_where=text(where), sqlite_where=text(where))
 
     def required(kind: Any, *names: str) -> list[Column[Any]]:
         return [Column(name, kind, nullable=False) for name in names]
