@@ -161,12 +161,12 @@ def test_the_management_command_shows_sets_aside_and_resolves_a_failing_entry(ap
     def manage(*arguments):
         try:
             call_command("raftpay_outbox", *arguments, stdout=(printed := io.StringIO()))
-        except SystemExit as end:
-            return end.code, printed.getvalue()
+        except CommandError as end:
+            return end.returncode, printed.getvalue()
         return 0, printed.getvalue()
 
     with pytest.raises(CommandError, match="RAFTPAY_OUTBOX"):
-        manage("health")
+        call_command("raftpay_outbox", "health")
     monkeypatch.setitem(globals(), "outbox", app.outbox)
     app.broken.add("a")
     number = app.wait(app.add(gift("a"))).number

@@ -1,6 +1,5 @@
 """`manage.py raftpay_outbox COMMAND`: the commands of commands.py, for the outbox that RAFTPAY_OUTBOX names."""
 
-import sys
 from argparse import ArgumentParser
 from typing import Any
 
@@ -20,7 +19,8 @@ class ManageOutbox(BaseCommand):
         if not hasattr(settings, "RAFTPAY_OUTBOX"):
             raise CommandError('name your outbox in the settings, as in RAFTPAY_OUTBOX = "shop.payments.outbox"')
         if exit_code := execute(settings.RAFTPAY_OUTBOX, options, self.stdout.write):
-            sys.exit(exit_code)
+            # Unlike SystemExit, this does not end a program that has run the command with `call_command`.
+            raise CommandError(f"{options['command']} has ended with the exit code {exit_code}", returncode=exit_code)
 
 
 # Django looks for this name.
