@@ -6,6 +6,7 @@ So each line has exactly one usable id, however often and by whomever the file i
 `raftpay.payment_files` writes all of this, and its register.py and older_releases.py describe the records.
 """
 
+import re
 from hashlib import blake2b
 from typing import Final
 
@@ -16,6 +17,20 @@ from raftpay.model.types import Transfer
 # Every id that `--retry-refused` generates begins with this prefix.
 RETRY_PREFIX: Final = "again:"
 RUN_PREFIX: Final = "run:"
+ISO_PREFIX: Final = "iso:"
+_REGISTER_WORDS: Final = ("file", "name", "run", "through", "done", "ids", "again", r"like:\d+")
+# The words with which the ids of the two patterns below begin, unless they begin with a file's hash.
+ID_WORDS: Final = frozenset(word.partition(":")[0] for word in (*_REGISTER_WORDS, ISO_PREFIX))
+# Matches the start of an id that `raftpay pay` generates for a table's records or payments. A caller that is limited to
+# some accounts must not use one: the ids are predictable, and taking one would block somebody else's payment file.
+PAY_COMMAND_ID: Final = re.compile(
+    rf"({'|'.join(_REGISTER_WORDS)}):[0-9a-f]{{24}}"
+    r"|file:[0-9a-f]{12}:successor$"
+    rf"|[0-9a-f]{{{FILE_HASH_LENGTH}}}:\d+:\d+$"
+)
+# Matches the ids of an ISO 20022 message. Such an id names an account, and only that account's owner may use it. The
+# owner may also use it for a zero transfer between the internal accounts in which `raftpay pay` records its files.
+ISO_MESSAGE_ID: Final = re.compile(ISO_PREFIX + r"(?P<account>.*):[0-9a-f]{16}(:[0-9]{1,8}|:done)?")
 
 
 def digest(text: str) -> str:

@@ -15,7 +15,7 @@ the metadata has the names of the file and the run:
     ids:HASH:SPELLING                           a file has had ids with such zeros, see leading_zeros.py
     done:HASH                                   every line is paid; the hash is of CONTENT and ORIGIN
 
-A new kind of record must reuse one of these prefixes, since nodes protect only those (server/writes/transfer_scope.py).
+A new kind of record must reuse one of these prefixes, since nodes protect only those (model/file_records.py).
 A run of release 0.12.0 has `name:RUN:key` too. older_releases.py reads the other records of earlier releases.
 """
 

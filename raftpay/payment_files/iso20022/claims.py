@@ -18,9 +18,9 @@ from msgspec.structs import replace
 
 from raftpay.client import AsyncClient
 from raftpay.model import TIME_MAX, Transfer, TransferFlag, TransferQuery, TransferRecord
-from raftpay.model.file_records import is_same_payment
+from raftpay.model.file_records import ISO_PREFIX, is_same_payment
 from raftpay.model.types import BATCH_ITEMS_MAX
-from raftpay.payment_files.iso20022.message import ID_PREFIX, IsoMessage, claim_id, claim_key, occurrence_key
+from raftpay.payment_files.iso20022.message import IsoMessage, claim_id, claim_key, occurrence_key
 from raftpay.payment_files.iso20022.values import END_TO_END_ID
 from raftpay.payment_files.iso20022.xml_parser import MessageError
 from raftpay.payment_files.register import DAY_NS, moment, register_record
@@ -50,7 +50,7 @@ async def check_not_paid_without_claims(client: AsyncClient, message: IsoMessage
         metadata = {END_TO_END_ID: (payment.metadata or {})[END_TO_END_ID]}
         query = TransferQuery(metadata=metadata, time_from=min(max(earliest_ns, 0), TIME_MAX))
         page = await client.query_transfers(query, read="linearizable", deadline_s=deadline_s)
-        return [paid.id for paid in page.items if paid.id.startswith(ID_PREFIX) and is_same_payment(paid, payment)]
+        return [paid.id for paid in page.items if paid.id.startswith(ISO_PREFIX) and is_same_payment(paid, payment)]
 
     matches = await asyncio.gather(*(find_equal(*sample) for sample in message.samples))
     record_ids = {paid_id: paid_id.rpartition(":")[0] for paid_ids in matches for paid_id in paid_ids}

@@ -33,7 +33,7 @@ from msgspec.structs import replace
 
 from raftpay.app.requests import transfer_of
 from raftpay.model import REFERENCE_LENGTH_MAX, TIME_MAX, Transfer, TransferFlag, money
-from raftpay.model.file_records import digest
+from raftpay.model.file_records import ISO_PREFIX, digest
 from raftpay.model.protocol import LedgerClock
 from raftpay.model.types import METADATA_VALUE_LENGTH_MAX
 from raftpay.payment_files.ids import SeenIds
@@ -57,7 +57,6 @@ PAYMENTS_MAX: Final = 99_999_999
 DEBTORS_MAX: Final = 1000
 # The first payments of a pain.001 are searched for among those made without claims, and as many spread over the rest.
 _TOP_SAMPLES: Final = 10
-ID_PREFIX: Final = "iso:"
 TX_PREFIX: Final = "tx:"
 # A payment's date may lie at most this long before the message's creation time.
 _LATE_MAX: Final = datetime.timedelta(days=366)
@@ -129,7 +128,7 @@ def occurrence_key(key: str, occurrence: int) -> str:
 def claim_id(payment: Transfer, key: str) -> str:
     """Return the id of the payment's claim with this key."""
     # Nodes reserve ids of this form for the account's owner. The eight digits make a collision less likely.
-    return f"{ID_PREFIX}{payment.debit_account}:{key[:16]}:{int(key[16:], 16) % 10**8:08}"
+    return f"{ISO_PREFIX}{payment.debit_account}:{key[:16]}:{int(key[16:], 16) % 10**8:08}"
 
 
 class IsoMessage:
@@ -200,7 +199,7 @@ class IsoMessage:
         if self.layout.kind != ORDER or (self.count == 1 and not self._first_end_to_end_id):
             return None
         return (
-            f"{ID_PREFIX}{min(self.debtors)}:{digest(f'payments {self._payment_hash_sum} {self.day} {attempt}')[:16]}"
+            f"{ISO_PREFIX}{min(self.debtors)}:{digest(f'payments {self._payment_hash_sum} {self.day} {attempt}')[:16]}"
         )
 
     @property
@@ -339,7 +338,7 @@ class IsoMessage:
         if self._try_add_debtor(debtor):
             # Record the MsgId under each debtor account. Payment ids contain the first debtor, so a resent message
             # without its first block gets new ids, and only these records stop it from paying again.
-            self.record_ids.append(f"{ID_PREFIX}{debtor}:{self._digest}")
+            self.record_ids.append(f"{ISO_PREFIX}{debtor}:{self._digest}")
 
     def _read_transfer(self, fields: Fields, amount: int, currency: str) -> tuple[Transfer, PaymentIdentifiers]:
         """Convert a payment of a pacs.008."""
@@ -351,7 +350,7 @@ class IsoMessage:
         # Record the MsgId only under the first debtor account. Unlike in a pain.001, a payment keeps its id in any
         # message, so that id stops it from being paid again.
         if self._try_add_debtor(debtor) and not self.record_ids:
-            self.record_ids.append(f"{ID_PREFIX}{debtor}:{self._digest}")
+            self.record_ids.append(f"{ISO_PREFIX}{debtor}:{self._digest}")
         identifiers = PaymentIdentifiers(payment_id, 0, "", *ids, self._settlement_due(fields))
         return _credit_transfer(identifiers, debtor, fields, amount, currency), identifiers
 
@@ -375,7 +374,7 @@ class IsoMessage:
             # A pacs.004 names no debtor account, so the account's part of the record's id stays empty. To keep equal
             # MsgIds of different senders apart, the digest covers the sending bank, or else the first return's target.
             sender = read_agent(header, "GrpHdr/InstgAgt") or target
-            self.record_ids.append(f"{ID_PREFIX}:{message_digest(RETURN, f'{sender} {self.id}')}")
+            self.record_ids.append(f"{ISO_PREFIX}:{message_digest(RETURN, f'{sender} {self.id}')}")
         return_id = read_id(fields, "RtrId")
         ids = read_id(fields, "OrgnlInstrId"), end_to_end_id, return_id, uetr
         identifiers = PaymentIdentifiers(

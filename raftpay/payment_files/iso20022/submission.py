@@ -27,10 +27,11 @@ from msgspec.structs import replace
 from raftpay.client import AsyncClient, Outcome, Outcomes, new_id
 from raftpay.errors import OutcomeUnknown, Rejected
 from raftpay.model import Account, CreateTransferResult, Transfer, TransferFlag, TransferQuery, TransferRecord
+from raftpay.model.file_records import ISO_PREFIX
 from raftpay.model.types import BATCH_ITEMS_MAX
 from raftpay.payment_files.iso20022 import values
 from raftpay.payment_files.iso20022.claims import DAY, DONE, HAS_CLAIMS, check_not_paid_without_claims, with_claims
-from raftpay.payment_files.iso20022.message import ID_PREFIX, TX_PREFIX, IsoMessage, message_digest
+from raftpay.payment_files.iso20022.message import TX_PREFIX, IsoMessage, message_digest
 from raftpay.payment_files.iso20022.xml_parser import ORDER, MessageError
 from raftpay.payment_files.register import CURRENCY, DAY_NS, FILES, RUNS, moment, register_record
 
@@ -74,7 +75,7 @@ async def begin(client: AsyncClient, message: IsoMessage, *, deadline_s: float |
                 "this token may return only payments that its accounts have received", code="role"
             ) from error
         message.debtors = {each.credit_account: None for each in originals if each}
-        message.record_ids = [ID_PREFIX + next(iter(message.debtors)) + message.record_ids[0].removeprefix(ID_PREFIX)]
+        message.record_ids = [ISO_PREFIX + next(iter(message.debtors)) + message.record_ids[0].removeprefix(ISO_PREFIX)]
         return await _write_records(client, message, deadline_s)
 
 
@@ -313,7 +314,7 @@ async def _search_original(
         query = TransferQuery(metadata={key: metadata[key]})
         matches = []
         async for transfer in client.iter_transfers(query, read="linearizable", deadline_s=deadline_s):
-            if transfer.id.startswith(ID_PREFIX) and id_part in transfer.id:
+            if transfer.id.startswith(ISO_PREFIX) and id_part in transfer.id:
                 matches.append(transfer)
         if len(matches) == 1:
             return matches[0]

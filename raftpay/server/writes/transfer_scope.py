@@ -8,7 +8,6 @@ It passes an item only because of facts that never change, such as a row or the 
 other items, scope_check.py finds out which are retries, reads their targets from disk, and runs the same checks.
 """
 
-import re
 from collections.abc import Iterable
 from typing import Final
 
@@ -19,6 +18,7 @@ from raftpay.core.ledger.rules import permissions
 from raftpay.core.ledger.tables.ledger_tables import LedgerTables
 from raftpay.model import continuations
 from raftpay.model.fields import leg_id
+from raftpay.model.file_records import ID_WORDS, ISO_MESSAGE_ID, ISO_PREFIX, PAY_COMMAND_ID
 from raftpay.model.flags import (
     ADJUST,
     BALANCING_CREDIT,
@@ -37,21 +37,9 @@ from raftpay.model.flags import (
 from raftpay.model.internal_accounts import FILE_HASH_LENGTH, FILES_ACCOUNT, MARK_PREFIX, RUNS_ACCOUNT
 from raftpay.support.native import cells
 
-# These match the transfer ids that `raftpay pay` generates (see payment_files/ids.py). Callers limited to
-# some accounts must not use them: the ids are predictable, and taking one would block somebody else's payment file.
-# The first two patterns are for the transfers that record a file, and _WHOLE_PAYMENT_ID for the file's payments.
-_START_OF_REGISTER_ID: Final = r"(file|name|run|through|done|ids|again|like:\d+):[0-9a-f]{24}"
-_SUCCESSOR_ID: Final = r"file:[0-9a-f]{12}:successor$"
-_FILE_HASH: Final = "[0-9a-f]{" + str(FILE_HASH_LENGTH) + "}"
-_WHOLE_PAYMENT_ID: Final = _FILE_HASH + r":\d+:\d+$"
-_PAY_COMMAND_ID: Final = re.compile(f"{_START_OF_REGISTER_ID}|{_SUCCESSOR_ID}|{_WHOLE_PAYMENT_ID}")
-# This matches the transfer ids of an ISO 20022 message (payment_files/iso20022/submission.py). Such an id names an
-# account, and only that account's owner may use it. The owner may also use it for a zero transfer between the internal
-# accounts in which `raftpay pay` records its files.
-ISO_MESSAGE_ID: Final = re.compile(r"iso:(?P<account>.*):[0-9a-f]{16}(:[0-9]{1,8}|:done)?")
 # Each reserved id begins with one of these words and a colon, or with 32 characters and a colon. No other id is worth
 # matching against the patterns.
-RESERVED_WORDS: Final = frozenset(("file", "name", "run", "through", "done", "ids", "again", "like", "iso", "raftpay"))
+RESERVED_WORDS: Final = frozenset((*ID_WORDS, MARK_PREFIX.partition(":")[0]))
 # A limited caller may send a transfer with one of these flags only to its own account. Otherwise it could close
 # another's account, or learn its balance (from a balancing transfer) or its opening time (from an import).
 _NEEDS_OWN_CREDIT_ACCOUNT: Final = CLOSING_CREDIT | BALANCING_CREDIT | IMPORTED
@@ -150,14 +138,14 @@ def _may_be_reserved(id_: str) -> bool:
 
 
 def _iso_account_of(id_: str) -> str | None:
-    match = ISO_MESSAGE_ID.fullmatch(id_) if cells.starts_with(id_, "iso:") else None
+    match = ISO_MESSAGE_ID.fullmatch(id_) if cells.starts_with(id_, ISO_PREFIX) else None
     return None if match is None else match["account"]
 
 
 def _id_violation(id_: str) -> str:
     if not _may_be_reserved(id_):
         return ""
-    if _PAY_COMMAND_ID.match(id_):
+    if PAY_COMMAND_ID.match(id_):
         return f"ids like {id_!r} are those of `raftpay pay`: begin yours with a name of your own"
     if id_.startswith(MARK_PREFIX):
         return f"ids like {id_!r} are reserved for the nodes: begin yours with a name of your own"

@@ -25,6 +25,7 @@ from raftpay.model import (
     Transfer,
     TransferFlag,
 )
+from raftpay.model.file_records import ISO_MESSAGE_ID, PAY_COMMAND_ID
 from raftpay.model.internal_accounts import FILES_ACCOUNT, MARK_PREFIX, RUNS_ACCOUNT
 from raftpay.model.protocol import Operations
 from raftpay.server.writes import transfer_scope
@@ -210,9 +211,9 @@ def test_no_single_changed_byte_makes_the_verdicts_differ(operation: object) -> 
 
 def test_every_word_that_begins_a_reserved_id_is_listed() -> None:
     """Only ids that begin with one of these words are matched against the patterns."""
-    words = transfer_scope._PAY_COMMAND_ID.pattern.partition(")")[0].removeprefix("(").split("|")
-    patterns = (*words, transfer_scope.ISO_MESSAGE_ID.pattern, MARK_PREFIX)
+    words = PAY_COMMAND_ID.pattern.partition(")")[0].removeprefix("(").split("|")
+    patterns = (*words, ISO_MESSAGE_ID.pattern, MARK_PREFIX)
 
     assert {pattern.partition(":")[0] for pattern in patterns} == transfer_scope.RESERVED_WORDS
-    rest = transfer_scope._PAY_COMMAND_ID.pattern.partition(")")[2]
+    rest = PAY_COMMAND_ID.pattern.partition(")")[2]
     assert rest == r":[0-9a-f]{24}|file:[0-9a-f]{12}:successor$|[0-9a-f]{32}:\d+:\d+$"
