@@ -67,13 +67,17 @@ class KeyList:
                 raise self._partial_error(file, shared, [payment.credit_account for payment in gone.values()])
 
     async def _check_not_renumbered(self) -> None:
-        """Raise ConfigError if a paid line has moved to an unpaid key, while its old key names another line."""
+        """Raise ConfigError if an unpaid key may name a paid line, because the paid keys now name other lines."""
         displaced, unpaid = dict[tuple[object, ...], int](), list[tuple[int, Transfer]]()
+        # The lines whose key was paid with other accounts, each with those of its traits that are new to its key.
+        changed = dict[int, set[tuple[object, ...]]]()
         async for line, row, paid in self._rows():
-            if paid:
-                displaced |= dict.fromkeys(_traits(paid) - _traits(row), line)
-            else:
+            if paid is None:
                 unpaid.append((line, row))
+                continue
+            displaced |= dict.fromkeys(_traits(paid) - _traits(row), line)
+            if (paid.debit_account, paid.credit_account) != (row.debit_account, row.credit_account):
+                changed[line] = _traits(row) - _traits(paid)
         # A malformed line may name anybody.
         skipped = {KeyedIds.hash_in(bad.id): bad.line for batch in self._checked for bad in batch.rejections if bad.id}
         for key, paid in (await self._find_paid(skipped)).items():
@@ -85,6 +89,16 @@ class KeyList:
                 f"another payment (line {others}), so the lines may have been renumbered. Nothing was sent. Give each "
                 "paid line the key, accounts and amount with which it was paid, and give each new payment or top-up "
                 "an unused key"
+            )
+        # If a line's accounts have changed too, only the other lines show the move. Row numbers need no such sign.
+        second = KeyedIds.hash_in(KeyedIds(self._options.run).id_of(["2"]))
+        may_count_rows = second in _cut(self._hashes, KEY_HASH_BYTES)
+        if unpaid and changed and (may_count_rows or any(displaced.keys() & traits for traits in changed.values())):
+            raise ConfigError(
+                f"{self._options.path}, line {abridged(list(changed))}: this key was paid with other accounts, so the "
+                f"lines may have been renumbered, and line {abridged([line for line, _ in unpaid])} may be paid "
+                "already. Nothing was sent. Give each paid line the key, accounts and amount with which it was paid, "
+                "and give each new payment or top-up an unused key"
             )
 
     @cached_property

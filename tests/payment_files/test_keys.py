@@ -113,8 +113,8 @@ def test_a_refused_key_is_retried_from_any_file_and_paid_once(office):
     assert office.has("ann", "bob") == [5, 200]
 
 
-def numbered(*lines):
-    return "".join(f"{number},{line},EUR,Wage\n" for number, line in enumerate(lines, 1))
+def numbered(*lines, start=1):
+    return "".join(f"{number},{line},EUR,Wage\n" for number, line in enumerate(lines, start))
 
 
 @table(
@@ -139,6 +139,23 @@ def test_a_renumbered_list_is_refused(office, first, later):
     assert office.node.created == paid
 
 
+@table(
+    "later, start",
+    {
+        "inserted at the top": (["firm,poor,5", "firm,ann,1", "firm,cho,2"], 1),
+        "numbered from 1001": (["firm,poor,5", "firm,ann,1", "firm,cho,2"], 1001),
+        "inserted above the last line": (["firm,ann,1", "firm,poor,2", "firm,cho,3"], 1),
+    },
+)
+def test_a_renumbered_list_is_refused_although_the_payee_that_moved_has_a_new_account(office, later, start):
+    pay(office, "wages", numbered("firm,ann,1", "firm,bob,2", start=start), *KEYED)
+
+    assert pay(office, "later", numbered(*later, start=start), *LATER) == 2
+    assert "the lines may have been renumbered, and line 4 may be paid already" in office.said
+    assert pay(office, "later", numbered("firm,ann,1", "firm,bob,2", "firm,poor,5", start=start), *LATER) == 0
+    assert office.has("ann", "bob", "cho", "poor") == [1, 2, 0, 5]
+
+
 def test_a_refused_line_that_two_files_give_different_keys_is_not_retried_from_both(office):
     first, later = BOB + "1,poor,ann,5,EUR,Wage\n", BOB + "2,poor,ann,5,EUR,Wage\n"
     assert [pay(office, "first", first, *KEYED), pay(office, "later", later, *LATER)] == [1, 1]
@@ -161,9 +178,9 @@ def test_a_raised_line_beside_a_bonus_of_its_old_amount_is_named_so_that_the_adv
 
 
 def test_a_corrected_line_and_a_second_payment_to_somebody_else_are_no_renumbering(office):
-    pay(office, "wages", numbered("firm,ann,1", "firm,bob,2"), *KEYED)
+    pay(office, "wages", numbered("firm,ann,1", "firm,bob,2", start=1017), *KEYED)
 
-    assert pay(office, "later", numbered("firm,ann,1", "firm,cho,2", "firm,ann,7"), *LATER) == 1
+    assert pay(office, "later", numbered("firm,ann,1", "firm,cho,2", "firm,ann,7", start=1017), *LATER) == 1
     assert office.has("ann", "bob", "cho") == [8, 2, 0]
 
 
