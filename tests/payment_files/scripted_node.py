@@ -29,7 +29,7 @@ from raftpay.support.wire.rpc import RpcDecoder, RpcRequest, array_length, encod
 WAIT_S = 20.0
 
 # What is in each request by which `pay` writes or reads its notes.
-_NOTES = (b"ids:", FILES.encode(), b"file:", b"name:", b"run:", b"done:", b"like:", b"through:")
+_NOTES = (b"ids:", FILES.encode(), b"file:", b"name:", b"run:", b"done:", b"like:", b"through:", b"#N/A")
 # And in those by which it looks for payments of release a4edf80.
 _DERIVED = re.compile(rb"-8[0-9a-f]{3}-[89ab][0-9a-f]{3}-")
 _LOOKUP = msgspec.msgpack.Decoder(tuple[list[str], str])
