@@ -10,7 +10,7 @@ import pytest
 
 from raftpay.client import statement
 from tests.gateway.web import Http
-from tests.payment_files.iso20022.messages import ANN, FIRM, Payment, pain001
+from tests.payment_files.iso20022.messages import ANN, FIRM, Payment, pain001, statuses
 
 
 def all_items(web: Http, path, **query):
@@ -423,6 +423,22 @@ def test_an_iso_20022_message_is_paid_once_and_answered(web):
     assert b"<TxSts>ACSC</TxSts>" in first.data
     assert (other.status, b"DU01" in other.data) == (422, True)
     assert web.get(f"/v1/accounts/{ANN}")["balance"] == "1000"
+
+
+def test_a_doubtful_payment_of_an_order_is_made_once_it_is_declared_as_owed(web):
+    payer, payee = "order-payer", "order-payee"
+    for account in (payer, payee):
+        web.make(f"/v1/accounts/{account}", currency="EUR")
+
+    def send(day, query=""):
+        order = pain001(Payment("e1", payee, debtor=payer, date=f"2026-01-0{day}"), message_id=f"M{day}")
+        return web("POST", f"/v1/iso20022{query}", order, Content_Type="application/xml")
+
+    _, early, doubted, wrong, owed = send(5), send(6, "?owed=1"), send(6), send(6, "?owed=2"), send(6, "?owed=1")
+
+    assert [each.status for each in (early, doubted, wrong, owed)] == [400, 200, 400, 200]
+    assert (statuses(doubted.data)[1], statuses(owed.data)[1], send(6).data) == ("RJCT NARR", "ACSC", owed.data)
+    assert web.get(f"/v1/accounts/{payee}")["balance"] == "2000"
 
 
 def test_the_cluster_its_findings_and_its_totals_can_be_read(web, cluster, accounts):

@@ -7,11 +7,11 @@ import pytest
 from raftpay.model import Account, CreateAccounts, CreateTransfers, Transfer
 from raftpay.payment_files import first_build
 from tests.payment_files.back_office import DAY_NS, HEADER, new_run
-from tests.payment_files.iso20022.messages import Payment, pain001
+from tests.payment_files.iso20022.messages import Payment, pain001, statuses
 from tests.payment_files.scripted_node import Fate
 from tests.releases.table import RELEASES, unpack
 
-FIRST_BUILD, V0_2, V0_11, V0_12, V0_13 = "a4edf80", "a623c7f", "cf39f39", "696951d", "011342a"
+FIRST_BUILD, V0_2, V0_11, V0_12, V0_13, V0_14 = "a4edf80", "a623c7f", "cf39f39", "696951d", "011342a", "a355eca"
 LINES = ["firm,ann,1.00,EUR,Wage\n", "firm,bob,2.00,EUR,Wage\n", "firm,cho,4.00,EUR,März\n"]
 PLAIN = HEADER + "".join(LINES)
 NEW = new_run("december", "credit_account")
@@ -29,16 +29,18 @@ def code_of(earlier_releases, tmp_path_factory):
 
 @pytest.fixture
 def pay_then(office, code_of):
-    def pay(commit, data, options="", *, paid_count=1):
+    def pay(commit, data, options="", *, paid_count=1, is_whole=False):
         """Let a release pay the office's file until the ledger has `paid_count` payments."""
         node = office.node
         office.path.write_bytes(data if isinstance(data, bytes) else data.encode())
         node.script = lambda _: Fate.ANSWER if len(node.created) < paid_count else Fate.INVALID
-        if paid_count == len(LINES):
+        if is_whole or paid_count == len(LINES):
             node.script = lambda _: Fate.ANSWER
+        # That release sends each payment of an order together with a record.
+        node.are_notes_scripted = commit == V0_14
         line = f"--address {node.address} pay '{office.path.name}' --batch 1 {options}"
         said = code_of(commit).run(office.path.parent, ["commands", [line]])
-        node.script = lambda _: Fate.ANSWER
+        node.script, node.are_notes_scripted = lambda _: Fate.ANSWER, False
         assert len(node.created) == paid_count, said
 
     return pay
@@ -63,69 +65,79 @@ def test_a_file_with_ids_or_a_key_that_0_12_0_began_is_finished(office, pay_then
     assert office.has("ann", "bob", "cho") == [1, 2, 4]
 
 
-def order(*payees, message_id="M1", date="2026-01-05"):
-    payments = (Payment(payee, payee, "1.00", debtor="firm", date=date) for payee in payees)
+def order(*payees, message_id="M1", date="2026-01-05", end_to_end_id=None):
+    payments = (Payment(end_to_end_id or payee, payee, "1.00", debtor="firm", date=date) for payee in payees)
     return pain001(*payments, message_id=message_id).decode()
 
 
+def answers(office, text, *flags):
+    """Pay an order, and return the reason or else the status of each payment."""
+    office.pay(text, *flags)
+    return [each.split()[-1] for each in statuses(office.path.with_name("salaries.csv.pain.002.xml").read_bytes())[1:]]
+
+
 @pytest.mark.parametrize("paid_count", [1, pytest.param(3, marks=pytest.mark.medium)], ids=["begun", "paid"])
-def test_an_order_of_0_13_0_is_finished_and_no_other_export_pays_it_again(office, pay_then, paid_count):
-    pay_then(V0_13, order("ann", "bob", "cho"), paid_count=paid_count)
+@pytest.mark.parametrize("end_to_end_id", [None, "NOTPROVIDED"])
+@pytest.mark.parametrize("commit", [V0_13, V0_14])
+def test_an_old_order_is_finished_and_no_other_export_pays_it_again(
+    office, pay_then, commit, end_to_end_id, paid_count
+):
+    export = functools.partial(order, end_to_end_id=end_to_end_id)
+    pay_then(commit, export("ann", "bob", "cho"), paid_count=paid_count)
+    same = "DUPL" if (commit, end_to_end_id) == (V0_14, None) else "NARR"
 
-    for export in (order("cho", "bob", "ann", message_id="M2"), order("poor", "ann", message_id="M2")):
-        assert office.pay(export) == 2
-        assert "with the MsgId M1" in office.said
-    assert office.pay(order("ann", "bob", "cho")) == (0 if paid_count == 1 else 6)
-    assert office.has("ann", "bob", "cho") == [1, 1, 1]
-    assert office.pay(order("poor", message_id="M2")) == 0
-    assert office.pay(order("ann", "bob", message_id="M3", date="2026-01-06")) == 0
-
-
-@pytest.mark.parametrize(
-    "added",
-    [
-        [Payment("late", "poor", debtor="firm", date="2026-01-06")],
-        [Payment(f"new{number}", "poor", debtor="firm") for number in range(30)],
-    ],
-    ids=["with a later date", "below many new payments"],
-)
-def test_a_longer_export_of_an_order_of_0_13_0_is_refused(office, pay_then, added):
-    paid = [Payment(f"E{number}", "ann", "1.00", debtor="firm") for number in range(4)]
-    pay_then(V0_13, pain001(*paid).decode(), paid_count=4)
-
-    assert (office.pay(pain001(*added, *paid, message_id="M2").decode()), office.has("ann")) == (2, [4])
+    assert answers(office, export("poor", "ann", message_id="M2")) == ["ACSC", same]
+    assert "of the MsgId M1" in office.said
+    assert answers(office, export("ann", message_id="M3", date="2026-01-06")) == ["NARR"]
+    assert office.pay(export("ann", "bob", "cho")) == (0 if paid_count == 1 else 6)
+    assert answers(office, export("cho", "bob", "ann", message_id="M4"))[2] == same
+    assert office.has("ann", "bob", "cho", "poor") == [1, 1, 1, 1]
+    assert answers(office, export("ann", "bob", message_id="next week", date="2026-01-12")) == ["ACSC"] * 2
 
 
-@pytest.mark.parametrize("paid_count", [2, pytest.param(3, marks=pytest.mark.medium)], ids=["continued", "finished"])
-def test_what_0_13_0_has_paid_in_an_order_of_this_release_is_not_paid_again(office, pay_then, paid_count):
-    assert office.pay(order("ann", "bob", "cho", message_id="M0", date="2025-12-05")) == 0
-    node = office.node
-    node.created.clear()
-    node.script, node.are_notes_scripted = lambda _: Fate.INVALID if node.created else Fate.ANSWER, True
-    office.pay(order("ann", "bob", "cho"), "--batch", "1")
-    node.are_notes_scripted = False
-    assert office.has("ann", "bob", "cho") == [2, 1, 1]
-    pay_then(V0_13, order("ann", "bob", "cho"), paid_count=paid_count)
+def test_every_payment_of_a_long_export_is_compared_with_those_of_0_13_0(office, pay_then):
+    paid = Payment("paid", "ann", "1.00", debtor="firm")
+    added = [Payment(f"new{number}", "poor", debtor="firm") for number in range(99)]
+    pay_then(V0_13, pain001(paid).decode())
 
-    assert office.pay(order("ann", "bob", "poor", message_id="M2")) == 2
-    assert "with the MsgId M1" in office.said
-    assert office.pay(order("ann", "poor", message_id="M2")) == 1
-    assert office.has("ann", "bob", "poor") == [2, 2, 1]
+    export = pain001(*added[:55], paid, *added[55:], message_id="M2").decode()
+
+    assert answers(office, export) == ["ACSC"] * 55 + ["NARR"] + ["ACSC"] * 44
+    assert (office.pay(export, "--owed", "56"), office.has("ann")) == (0, [2])
 
 
-def test_the_claim_of_one_payment_does_not_cover_an_equal_one_that_0_13_0_has_made(office, pay_then):
-    def rents(second_date, *more, message_id="M1"):
-        dates = ("2026-01-05", second_date)
-        payments = (
-            Payment("rent", "ann", "1.00", debtor="firm", date=date, text=str(n)) for n, date in enumerate(dates)
-        )
-        return pain001(*payments, *more, message_id=message_id).decode()
+def test_what_0_13_0_has_paid_in_an_order_of_0_14_0_is_not_paid_again(office, pay_then):
+    pay_then(V0_14, order("ann", "bob", "cho"))
+    pay_then(V0_13, order("ann", "bob", "cho"), paid_count=2)
 
-    office.pay(rents("2999-01-01"))
-    pay_then(V0_13, rents("2026-02-05"), paid_count=2)
+    assert answers(office, order("ann", "bob", "poor", message_id="M2")) == ["DUPL", "NARR", "ACSC"]
 
-    assert office.pay(rents("2026-02-05", Payment("rent", "bob", debtor="firm"), message_id="M2")) == 2
-    assert office.has("ann", "bob") == [2, 0]
+
+def test_another_invoice_that_0_14_0_has_called_a_duplicate_is_no_longer_called_so_and_can_be_paid(office, pay_then):
+    def invoice(number, message_id):
+        payment = Payment("Ann Ltd", "ann", "1.00", f"Invoice {number}", "firm", name="Ann Ltd")
+        return pain001(payment, message_id=message_id).decode()
+
+    pay_then(V0_14, invoice(7101, "M1"), is_whole=True)
+    pay_then(V0_14, invoice(7102, "M2"), is_whole=True)
+
+    assert answers(office, invoice(7102, "M2")) == ["NARR"]
+    assert "send it with a new MsgId" in office.said
+    assert (answers(office, invoice(7102, "M3")), office.has("ann")) == (["ACSC"], [2])
+
+
+@pytest.mark.parametrize(("commit", "error"), [(V0_13, "#N/A"), (V0_14, "#SAKNAS!")])
+@pytest.mark.parametrize(("column", "then", "now"), [("id", "", []), ("Nr", "--run a --new --key Nr", ["--run", "a"])])
+def test_a_line_that_was_paid_under_an_error_is_not_paid_again_once_repaired(
+    office, pay_then, commit, error, column, then, now
+):
+    pay_then(commit, numbered(column, "p1", error, "p3"), then, paid_count=3)
+    repaired = f"{column},{HEADER}p2,{LINES[1]}"
+
+    assert (office.pay(repaired, *now), office.has("bob")) == (2, [2])
+    assert "a file that paid bob under an error" in office.said
+    assert office.pay(repaired.replace("2.00", "3.00").replace("p2", "p4"), *now) == 0
+    assert (office.pay(repaired, *now, "--unrelated"), office.has("bob")) == (0, [7])
 
 
 def test_a_line_that_0_13_0_has_paid_under_an_error_is_not_simply_to_be_repaired(office, pay_then):
@@ -133,15 +145,6 @@ def test_a_line_that_0_13_0_has_paid_under_an_error_is_not_simply_to_be_repaired
 
     assert (office.pay(), office.has("ann")) == (2, [1])
     assert "If the line was paid with this error, remove it" in office.said
-
-
-def test_0_13_0_pays_an_order_of_this_release_neither_again_nor_under_a_new_message_id(office, pay_then):
-    assert office.pay(order("ann", "bob", "cho")) == 0
-    office.node.created[:] = office.node.created[-3:]
-
-    for message_id in ("M1", "M2"):
-        pay_then(V0_13, order("ann", "bob", "cho", message_id=message_id), paid_count=3)
-    assert office.has("ann", "bob", "cho") == [1, 1, 1]
 
 
 def test_keys_that_0_12_0_has_read_in_another_encoding_are_not_paid_again(office, pay_then):

@@ -8,7 +8,8 @@
 | camt.053 | an account statement, which raftpay only writes | |
 
 xml_parser.py extracts the values from the XML, and message.py validates them and makes transfers. submission.py records
-the message in the ledger and sends its payments. status.py writes the status report, and camt.py writes statements.
+the message in the ledger and sends the payments that duplicates.py finds to be new. status.py writes the status report,
+and camt.py writes statements.
 
 `raftpay pay` (source.py) and the HTTP gateway (processor.py) share this code, so a message sent to both is paid once.
 """

@@ -12,15 +12,16 @@ from the message alone, so they are the same on every machine and through every 
     pacs.004    return:DIGEST of the original payment and RtrId
 
 A pain.001's own payment ids are not used, because programs repeat EndToEndIds and generate new UETRs at each export.
-Instead, each payment has a *claim*, whose id follows from its accounts, EndToEndId, amount and date (claims.py).
+duplicates.py compares its payments with earlier ones instead.
 
-Until `submission.send` removes them, a transfer carries its claim's id in `target_id`, and its expiry in `timestamp`.
+Until `submission.send` removes them, a transfer carries its claims' ids in `target_id`, and its expiry in `timestamp`.
 
 Errors carry ISO 20022's reason codes: FF01 (invalid format), CH21 (a required element is missing), AM03 (currency),
-AM10 (control sum), AM18 (number of payments), DT01 (date) and DUPL (duplicate payment).
+AM10 (control sum), AM18 (number of payments) and DT01 (date).
 """
 
 import datetime
+import re
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -32,12 +33,14 @@ from typing import BinaryIO, Final, NamedTuple
 from msgspec.structs import replace
 
 from raftpay.app.requests import transfer_of
+from raftpay.errors import ConfigError
 from raftpay.model import REFERENCE_LENGTH_MAX, TIME_MAX, Transfer, TransferFlag, money
 from raftpay.model.file_records import ISO_PREFIX, digest
 from raftpay.model.protocol import LedgerClock
 from raftpay.model.types import METADATA_VALUE_LENGTH_MAX
 from raftpay.payment_files.ids import SeenIds
 from raftpay.payment_files.iso20022 import values
+from raftpay.payment_files.iso20022.claims import claim_id, claim_key, occurrence_key
 from raftpay.payment_files.iso20022.values import read_account, read_agent, read_amount, read_id, read_uetr, refuse
 from raftpay.payment_files.iso20022.xml_parser import (
     ORDER,
@@ -55,8 +58,6 @@ from raftpay.payment_files.options import due_clock
 PAYMENTS_MAX: Final = 99_999_999
 # A pain.001's MsgId is recorded once for each debtor account, up to this many, so that the records fit in one request.
 DEBTORS_MAX: Final = 1000
-# The first payments of a pain.001 are searched for among those made without claims, and as many spread over the rest.
-_TOP_SAMPLES: Final = 10
 TX_PREFIX: Final = "tx:"
 # A payment's date may lie at most this long before the message's creation time.
 _LATE_MAX: Final = datetime.timedelta(days=366)
@@ -113,24 +114,6 @@ def message_digest(kind: str, message_id: str) -> str:
     return digest(f"{kind} {message_id}")[:16]
 
 
-def claim_key(payment: Transfer, end_to_end_id: str, day: str) -> str:
-    """Return the hash that equal payments of one debtor share. Ledgers store it, so the formula must not change."""
-    # Without an EndToEndId, only the text tells two equal payments apart.
-    text = payment.reference if end_to_end_id == values.NOT_PROVIDED else ""
-    return digest(f"{payment.credit_account}\0{end_to_end_id}\0{payment.amount}\0{payment.currency}\0{day}\0{text}")
-
-
-def occurrence_key(key: str, occurrence: int) -> str:
-    """Return the key of the first, second or a later one of a message's equal payments."""
-    return key if occurrence == 1 else digest(f"{key} {occurrence}")
-
-
-def claim_id(payment: Transfer, key: str) -> str:
-    """Return the id of the payment's claim with this key."""
-    # Nodes reserve ids of this form for the account's owner. The eight digits make a collision less likely.
-    return f"{ISO_PREFIX}{payment.debit_account}:{key[:16]}:{int(key[16:], 16) % 10**8:08}"
-
-
 class IsoMessage:
     """Parses and validates one ISO 20022 message. Call `read` once; the attributes are complete when it has ended.
 
@@ -144,15 +127,14 @@ class IsoMessage:
         self.debtors: dict[str, None] = {}
         # The first DEBTORS_MAX payment returns of a pacs.004 message. They are kept to look up the accounts they debit.
         self.returns: list[Transfer] = []
-        # Some payments of a pain.001 that have an EndToEndId, each with its claim's id and its execution date.
-        self.samples: list[tuple[Transfer, str]] = []
-        self._next_sample = 0
+        # The numbers of the payments that are to be made although they are doubtful. `declare_owed` sets them.
+        self.owed = set[int]()
         # The sum of the hashes of a pain.001's claims, which depends on every payment's date but not on their order.
         self.claim_sum = 0
         # The ids under which the ledger records the message's MsgId.
         self.record_ids: list[str] = []
-        # The latest execution date of a pain.001, like 2026-12-31, or "" for other messages.
-        self.day = ""
+        # The earliest and the latest execution date of a pain.001, like 2026-12-31, or "" for other messages.
+        self.first_day = self.day = ""
         self._now = clock.now
         self._zone = clock.zone
         # The time zone in which a date is read to decide whether it has come.
@@ -167,7 +149,7 @@ class IsoMessage:
         self._content = blake2b(digest_size=16)
         # The sum of a hash of each payment of a pain.001. Unlike `_content`, it ignores the MsgId and their order.
         self._payment_hash_sum = 0
-        # The first EndToEndId, which others may share, and how often each payment with it or with none has occurred.
+        # The first EndToEndId, which others may share, and how often each payment that may recur has occurred.
         self._first_end_to_end_id = ""
         self._occurrences = Counter[str]()
         self._message_tally = _Tally()
@@ -190,17 +172,24 @@ class IsoMessage:
         """A hash of the payments read so far, which tells a resent message from another one with the same MsgId."""
         return self._content.hexdigest()
 
-    def order_record_id(self, attempt: int) -> str | None:
-        """Return the id under which a pain.001's payments and date are recorded, whatever its MsgId.
+    @property
+    def has_shared_id(self) -> bool:
+        return self._repeats.is_shared
 
-        `attempt` counts the earlier messages with these payments. Other messages get None, because their payments have
-        ids of their own. So does a lone payment without an EndToEndId, as nothing suggests that an equal one is a copy.
-        """
-        if self.layout.kind != ORDER or (self.count == 1 and not self._first_end_to_end_id):
-            return None
-        return (
-            f"{ISO_PREFIX}{min(self.debtors)}:{digest(f'payments {self._payment_hash_sum} {self.day} {attempt}')[:16]}"
-        )
+    @property
+    def order_record_id(self) -> str:
+        """The id under which a pain.001's payments and latest date are recorded, whatever its MsgId."""
+        return f"{ISO_PREFIX}{min(self.debtors)}:{digest(f'payments {self._payment_hash_sum} {self.day} 0')[:16]}"
+
+    def declare_owed(self, text: str) -> None:
+        """Set `owed` from a list such as "3,7-9", once the message is read. Raises ConfigError for an invalid one."""
+        for part in text.split(",") if text else ():
+            match = re.fullmatch("([0-9]{1,8})(?:-([0-9]{1,8}))?", part.strip())
+            numbers = range(int(match[1]), int(match[2] or match[1]) + 1) if match else ()
+            if not numbers or numbers[0] < 1 or numbers[-1] > self.count or self.layout.kind != ORDER:
+                expected = f"numbers of a pain.001's payments from 1 to {self.count}, like 3,7-9"
+                raise ConfigError(f"`owed` has {part[:40]!r}, and nothing was sent now: expected {expected}")
+            self.owed.update(numbers)
 
     @property
     def layout(self) -> MessageLayout:
@@ -300,27 +289,25 @@ class IsoMessage:
         payment_id = f"{self.record_ids[0]}:{self.count + 1}"
         identifiers = PaymentIdentifiers(payment_id, self._block_number, block_id, *_payment_ids(fields), due)
         transfer = _credit_transfer(identifiers, debtor, fields, amount, currency)
-        has_id = identifiers.end_to_end_id != values.NOT_PROVIDED
-        if has_id:
-            self._first_end_to_end_id = self._first_end_to_end_id or identifiers.end_to_end_id
-        elif self._stated_count == 1:
-            # Nothing suggests that a lone payment without an EndToEndId is a copy of an equal one.
-            return transfer, identifiers
-        transfer = replace(transfer, target_id=self._add_claim(transfer, identifiers.end_to_end_id, day))
-        if has_id and self.count >= self._next_sample and len(self.samples) < 2 * _TOP_SAMPLES:
-            self.samples.append((transfer, day))
-            self._next_sample = self._stated_count * (len(self.samples) - _TOP_SAMPLES) // _TOP_SAMPLES
-        return transfer, identifiers
-
-    def _add_claim(self, payment: Transfer, end_to_end_id: str, day: str) -> str:
-        """Count a payment's claim, and return its id. Ledgers store it, so the formula must not change."""
-        key = claim_key(payment, end_to_end_id, day)
-        if end_to_end_id in (values.NOT_PROVIDED, self._first_end_to_end_id):
+        end_to_end_id, metadata = identifiers.end_to_end_id, (transfer.metadata or {}) | {values.DAY: day}
+        if self._is_generic(end_to_end_id, fields.get("Cdtr/Nm", "")):
+            metadata[values.GENERIC_ID] = "true"
+        key = claim_key(transfer, end_to_end_id, day)
+        if end_to_end_id != values.NOT_PROVIDED:
+            self._first_end_to_end_id = self._first_end_to_end_id or end_to_end_id
+        if values.GENERIC_ID in metadata or end_to_end_id in (values.NOT_PROVIDED, self._first_end_to_end_id):
             # Equal payments of one message are all meant, so each gets a claim of its own.
-            self._occurrences[payment.debit_account + key] += 1
-            key = occurrence_key(key, self._occurrences[payment.debit_account + key])
+            self._occurrences[debtor + key] += 1
+            key = occurrence_key(key, self._occurrences[debtor + key])
         self.claim_sum += int(key, 16)
-        return claim_id(payment, key)
+        return replace(transfer, target_id=claim_id(transfer, key), metadata=metadata), identifiers
+
+    def _is_generic(self, end_to_end_id: str, payee: str) -> bool:
+        """Return whether the id is the payee's name, counts the payments from 1, or is NOTPROVIDED in another case."""
+        if end_to_end_id.isdecimal():
+            return int(end_to_end_id) <= self._stated_count
+        generic = (payee[: values.ID_LENGTH_MAX].strip().upper(), values.NOT_PROVIDED)
+        return end_to_end_id != values.NOT_PROVIDED and end_to_end_id.upper() in generic
 
     def _begin_block(self, block: Fields) -> None:
         """Read the values that all payments of a pain.001's block share."""
@@ -334,6 +321,7 @@ class IsoMessage:
         day = self.parser.header["GrpHdr/CreDtTm"] if block[date_path].startswith(_AT_ONCE) else block[date_path]
         self._block_values = (block_id, debtor, due, day[:_DATE_LENGTH])
         self.day = max(self.day, day[:_DATE_LENGTH])
+        self.first_day = min(self.first_day or self.day, day[:_DATE_LENGTH])
         self._block_number += 1
         if self._try_add_debtor(debtor):
             # Record the MsgId under each debtor account. Payment ids contain the first debtor, so a resent message
@@ -488,7 +476,10 @@ def _identity(kind: str, transfer: Transfer, identifiers: PaymentIdentifiers) ->
         return transfer.id
     if identifiers.end_to_end_id == values.NOT_PROVIDED:
         return ""
-    return f"{transfer.debit_account} {identifiers.end_to_end_id}"
+    identity = f"{transfer.debit_account} {identifiers.end_to_end_id}"
+    if values.GENERIC_ID in (transfer.metadata or {}):
+        return f"{identity}\0{transfer.credit_account}\0{transfer.amount}\0{transfer.reference}"
+    return identity
 
 
 class _Repeats:
@@ -523,6 +514,10 @@ class _Repeats:
             self._shared_identity = ""
         self._seen.add((identity,))
 
+    @property
+    def is_shared(self) -> bool:
+        return bool(self._shared_identity) and self._shared_count > 1
+
     def is_repeated(self) -> bool:
         return self._seen.is_repeated()
 
@@ -535,5 +530,5 @@ def _refuse_repeated(kind: str, payments: Iterator[tuple[Transfer, PaymentIdenti
         if identity and (first := numbers.setdefault(identity, number)) != number:
             what = f"EndToEndId, {identifiers.end_to_end_id}" if kind == ORDER else "UETR or transaction id"
             raise MessageError(
-                "DUPL", f"payments {first} and {number} have the same {what}: remove one, or give it its own"
+                "FF01", f"payments {first} and {number} have the same {what}: remove one, or give it its own"
             )

@@ -6,19 +6,19 @@ due, and records the message as complete once every payment has a final status.
 
 import asyncio
 import io
-from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import islice
-from typing import Literal
+from itertools import batched
+from typing import Literal, cast
 
-from raftpay.app.bulk_sender import batches
+from raftpay.app.bulk_sender import BATCH_ITEMS
 from raftpay.client import AsyncClient
 from raftpay.errors import ClientError, Rejected
 from raftpay.model import CreateTransferResult, Transfer
-from raftpay.payment_files.iso20022 import submission
+from raftpay.payment_files.iso20022 import duplicates, submission
 from raftpay.payment_files.iso20022.message import IsoMessage
 from raftpay.payment_files.iso20022.status import REFUSED, PaymentStatuses, answer_name, refusal
 from raftpay.payment_files.iso20022.xml_parser import MessageError
+from raftpay.payment_files.lines import LineBatch
 from raftpay.payment_files.options import machine_clock
 from raftpay.payment_files.register import is_restored
 
@@ -41,9 +41,12 @@ class MessageAnswer:
     created: int = 0
 
 
-async def pay_message(data: bytes, client: AsyncClient, *, deadline_s: float | None = None) -> MessageAnswer:
+async def pay_message(
+    data: bytes, client: AsyncClient, *, owed: str = "", deadline_s: float | None = None
+) -> MessageAnswer:
     """Validate and pay a pain.001, pacs.008 or pacs.004, and return its status report. Resending it pays nothing twice.
 
+    `owed` lists the doubtful payments that are to be made, like "3,7-9". If it is invalid, this raises ConfigError.
     `deadline_s` replaces the client's own deadline for each request. The XML is processed on a separate thread.
 
     Raises Rejected if the client lacks the right to pay this message, or the cluster cannot take it yet. This call has
@@ -62,15 +65,18 @@ async def pay_message(data: bytes, client: AsyncClient, *, deadline_s: float | N
     created = 0
     statuses = PaymentStatuses(message, io.BytesIO())
     try:
-        due_numbers, due_batches = await asyncio.to_thread(_read, data, message, statuses)
+        batches = await asyncio.to_thread(_read, data, message, statuses)
+        message.declare_owed(owed)
         if clock_error is not None:
             raise clock_error
         # The record has the ledger times at which the message was first seen and completed, or 0 for not yet.
         record = await submission.begin(client, message, deadline_s=deadline_s)
-        for batch in due_batches:
-            results = await submission.send(client, batch, deadline_s=deadline_s)
-            statuses.note([*islice(due_numbers, len(batch))], results)
-            created += results.count(CreateTransferResult.CREATED)
+        async for batch in duplicates.screen(client, message, record, batches, deadline_s):
+            statuses.note_held_back(batch.rejections)
+            if batch.items:
+                results = await submission.send(client, cast("list[Transfer]", batch.items), deadline_s=deadline_s)
+                statuses.note(batch.lines, results)
+                created += results.count(CreateTransferResult.CREATED)
         if statuses.is_final and not record.done_at:
             record = record._replace(done_at=await submission.finish(client, message, deadline_s=deadline_s))
     except MessageError as error:
@@ -88,14 +94,13 @@ async def pay_message(data: bytes, client: AsyncClient, *, deadline_s: float | N
     return MessageAnswer(xml.getvalue(), answer_name(message), state, statuses.status, created=created)
 
 
-def _read(data: bytes, message: IsoMessage, statuses: PaymentStatuses) -> tuple[Iterator[int], list[list[Transfer]]]:
-    """Parse the message. Return the positions (from 1) of the payments that are due, and those payments in batches."""
-    numbers = []
-    payments = []
+def _read(data: bytes, message: IsoMessage, statuses: PaymentStatuses) -> list[LineBatch]:
+    """Parse the message, and return the payments that are due. Their lines are their positions, from 1."""
+    due = {}
     for number, (payment, identifiers) in enumerate(message.read(io.BytesIO(data)), 1):
         statuses.add(identifiers)
         # `due` is the payment's execution date while that is still in the future, and "" once it may be paid.
         if not identifiers.due:
-            numbers.append(number)
-            payments.append(payment)
-    return iter(numbers), list(batches(payments))
+            due[number] = payment
+    parts = enumerate(batched(due, BATCH_ITEMS, strict=False), 1)
+    return [LineBatch(number, [due[line] for line in lines], list(lines)) for number, lines in parts]

@@ -1,18 +1,18 @@
 """Writes the status report that answers an ISO 20022 message: a pain.002 for a pain.001, and otherwise a pacs.002.
 
-The status ACSC means that a payment is in the ledger. RJCT means that it is not and never will be. Any doubt gives
-PDNG, because after RJCT the sender would pay again. The report carries the time at which the ledger recorded the
-message, not the current time, so repeating it gives the same bytes.
+The status ACSC means that a payment is in the ledger. RJCT means that it is not, and will not be unless the sender
+declares it as owed. An unknown outcome gives PDNG, because after RJCT the sender would pay again. The report carries
+the time at which the ledger recorded the message, not the current time, so repeating it gives the same bytes.
 
 A report has one status for the whole message, one for each block of a pain.001 (PmtInf), and one for each payment. A
 group whose payments differ has the status PART. A rejection has a reason code, such as TM01 (too late), DUPL
-(duplicate), AG09 (the original payment was not received) or NARR (see the text).
+(paid before), AG09 (the original payment was not received) or NARR (see the text).
 
 A caller adds each payment to `PaymentStatuses` while it reads the message, notes the ledger's results, and then calls
 `write`. `refusal` makes the report for a message that is refused as a whole.
 """
 
-import textwrap
+import re
 from array import array
 from collections.abc import Iterable, Iterator
 from functools import cache
@@ -26,9 +26,10 @@ from raftpay.model.file_records import digest
 from raftpay.payment_files.forms import RejectionReason
 from raftpay.payment_files.iso20022 import values
 from raftpay.payment_files.iso20022.message import IsoMessage, PaymentIdentifiers
-from raftpay.payment_files.iso20022.submission import CLAIM_REFUSED, DUPLICATE, EXPIRED
+from raftpay.payment_files.iso20022.submission import CLAIM_REFUSED, CLAIM_TAKEN, EXPIRED
 from raftpay.payment_files.iso20022.values import optional
 from raftpay.payment_files.iso20022.xml_parser import ORDER, MessageError
+from raftpay.payment_files.lines import Rejection
 from raftpay.payment_files.register import FILES, RUNS
 
 PAID: Final = "ACSC"
@@ -39,13 +40,15 @@ MIXED: Final = "PART"
 NOT_DUE: Final = "not_due"
 
 _R: Final = CreateTransferResult
-# Status bytes for a payment whose outcome is unknown, and for one that is not yet due. No ledger result has them.
+# Status bytes for a payment whose outcome is unknown, that is not yet due, or that duplicates.py has held back.
 _UNKNOWN = 255
 _NOT_DUE = 254
+_HELD_BACK = 253
 # A table for `bytes.translate`. The report does not distinguish a payment that was made now from one made earlier.
-_EXISTS_AS_CREATED: Final = bytes.maketrans(bytes([_R.EXISTS]), bytes([_R.CREATED]))
-# The schema's limit for one line of a reason's text (AddtlInf).
+_AS_REPORTED: Final = bytes.maketrans(bytes([_R.EXISTS, CLAIM_TAKEN]), bytes([_R.CREATED, _UNKNOWN]))
+# The schema's limit for one line of a reason's text (AddtlInf). Lines end at a space if they can, so ids stay whole.
 _INFORMATION_LENGTH_MAX: Final = 105
+_LINES: Final = re.compile(rf"\S.{{0,{_INFORMATION_LENGTH_MAX - 1}}}(?!\S)|\S{{{_INFORMATION_LENGTH_MAX}}}").findall
 # The identifiers of this many payments are written to the temporary file together.
 _CHUNK_PAYMENTS: Final = 1000
 _CHUNK_DECODER: Final = msgspec.msgpack.Decoder(list[PaymentIdentifiers])
@@ -57,12 +60,7 @@ _IN_A_NEW_MESSAGE: Final = (
     "pain.001 with the same EndToEndId, and otherwise alone and with new ids"
 )
 _CLAIM_REASONS: Final = {
-    DUPLICATE: RejectionReason(
-        "duplicate_payment",
-        "DUPL",
-        "Another message has paid the same accounts, EndToEndId, amount and date, and that payment stands. Only if "
-        "this is a further payment, or that one was returned, send it with a new MsgId and a new EndToEndId",
-    ),
+    CLAIM_TAKEN: RejectionReason("pending", None, f"An equal payment came at the same moment. {_SEND_AGAIN}"),
     CLAIM_REFUSED: RejectionReason(
         "not_recorded",
         "NARR",
@@ -82,13 +80,13 @@ def rejection_reason(number: int) -> RejectionReason:
         return RejectionReason("expired", "TM01", f"Its expiry time has passed. It was not paid. {advice}")
     code = result.iso_status_reason or "NARR"
     cause = result.cause
-    # AM05 (duplication) means that the id belongs to a payment with other details.
+    # AM05 (duplication) means that the id belongs to a payment with other details, so this one may be unpaid.
     if code == "AM05" and result is not _R.ID_ALREADY_FAILED:
         return RejectionReason(
             result.wire_name,
-            "DUPL",
-            "A payment with other details was made under this id, and stands. Only if this is another payment, give "
-            "it a new id",
+            "NARR",
+            "Doubtful, and not paid. A payment with other details was made under this id, and stands. Only if this "
+            "one is owed too, send it alone, with a new MsgId and a new id",
         )
     if result is _R.ID_ALREADY_FAILED:
         # Use NARR instead of the result's own code, AM05 (duplication), which senders would take to mean "paid".
@@ -149,6 +147,7 @@ class PaymentStatuses:
         self._results = bytearray()
         # The index in `_results` at which each PmtInf block of a pain.001 starts.
         self._block_starts = array("I")
+        self._held_back = dict[int, Rejection]()
 
     def add(self, identifiers: PaymentIdentifiers) -> None:
         """Add the message's next payment, which has no result yet."""
@@ -162,8 +161,15 @@ class PaymentStatuses:
 
     def note(self, numbers: Iterable[int], results: bytes) -> None:
         """Store the ledger's `results` for the payments with these `numbers`."""
-        for number, result in zip(numbers, results.translate(_EXISTS_AS_CREATED), strict=True):
+        for number, result in zip(numbers, results.translate(_AS_REPORTED), strict=True):
             self._results[number - 1] = result
+
+    def note_held_back(self, rejections: Iterable[Rejection]) -> None:
+        """Store the reasons of the payments that duplicates.py has held back."""
+        for rejection in rejections:
+            if rejection.result != NOT_DUE:
+                self._results[rejection.line - 1] = _HELD_BACK
+                self._held_back[rejection.line] = rejection
 
     def forget(self) -> None:
         """Reset all results to unknown, because the ledger may have been restored and lost what it confirmed."""
@@ -197,11 +203,11 @@ class PaymentStatuses:
         head, tail = _frame(message, report_id.hexdigest(), time_ns or message.clock.time, status)
         file.write(head.encode())
         block = 0
-        for identifiers, result in zip(self._all_identifiers(), self._results, strict=True):
+        for number, (identifiers, result) in enumerate(zip(self._all_identifiers(), self._results, strict=True), 1):
             if identifiers.block != block:
                 block = identifiers.block
                 file.write(self._block_start(identifiers).encode())
-            file.write(_payment_xml(identifiers, result).encode())
+            file.write(_payment_xml(identifiers, result, self._held_back.get(number)).encode())
         file.write((("</OrgnlPmtInfAndSts>\n" if block else "") + tail).encode())
 
     def _all_identifiers(self) -> Iterator[PaymentIdentifiers]:
@@ -247,12 +253,14 @@ def _frame(message: IsoMessage, report_id: str, time_ns: int, status_xml: str) -
     return head, f"</{root}>\n</Document>\n"
 
 
-def _payment_xml(identifiers: PaymentIdentifiers, result: int) -> str:
+def _payment_xml(identifiers: PaymentIdentifiers, result: int, held_back: Rejection | None) -> str:
     """Return the XML with the status of one payment."""
     if result == _R.CREATED:
         status = f"<TxSts>{PAID}</TxSts>{optional('AcctSvcrRef', values.short_id(identifiers.id))}"
     elif result == _NOT_DUE:
         status = _pending_xml(not_due_reason(identifiers.due).reason)
+    elif result == _HELD_BACK and held_back:
+        status = f"<TxSts>{REFUSED}</TxSts>{_reason_xml(held_back.iso_reason or 'NARR', held_back.reason)}"
     else:
         status = _refused_or_unknown_xml(result)
     return (
@@ -277,6 +285,5 @@ def _pending_xml(reason: str) -> str:
 
 
 def _reason_xml(code: str, text: str) -> str:
-    lines = [text] if len(text) <= _INFORMATION_LENGTH_MAX else textwrap.wrap(text, _INFORMATION_LENGTH_MAX)
-    information = "".join(optional("AddtlInf", line, _INFORMATION_LENGTH_MAX) for line in lines)
+    information = "".join(optional("AddtlInf", line, _INFORMATION_LENGTH_MAX) for line in _LINES(text))
     return f"<StsRsnInf><Rsn><Cd>{code}</Cd></Rsn>{information}</StsRsnInf>"

@@ -1,6 +1,7 @@
 """Records an ISO 20022 message's MsgId in the ledger, so that the message is paid only once, and sends its payments.
 
-`raftpay pay` and the gateway call `begin`, then `send` for each batch, and then `finish`. Each step may be repeated.
+`raftpay pay` and the gateway call `begin`, let duplicates.py screen a pain.001, call `send` for each batch, and then
+`finish`. Each step may be repeated.
 
 The records are transfers of amount 0 between two internal accounts, FILES and RUNS, which form the *register*
 (register.py). Their ids contain a debtor account, so that even a client that is limited to that account may write them.
@@ -9,38 +10,39 @@ DIGEST is a hash of the MsgId, and CONTENT a hash of the payments. The arrow poi
     iso:ACCOUNT:DIGEST        -> CONTENT KIND MSGID    written before the first payment; other content is refused (DU01)
     iso:ACCOUNT:DIGEST:done                            every payment's status is final; has the execution date
     iso:ACCOUNT:PAYMENTS      -> RECORD_ID MSGID       written with the first; PAYMENTS hashes a pain.001's payments and
-                                                       date. A second export with other claims is refused (DU01)
-    iso:ACCOUNT:HASH:DIGITS   -> PAYMENT_ID            the claim of one payment of a pain.001, see claims.py
+                                                       latest date, and the metadata has a hash of all dates
+    iso:ACCOUNT:HASH:DIGITS   -> PAYMENT_ID or DATE    a claim of one payment, or its rejection, see claims.py
 
-The status RJCT (rejected) tells the sender to pay in a new message, so a rejected payment must never succeed later.
-Therefore it is never retried under another id. And the id of an expired or duplicate payment is made unusable, in case
-another request with that payment is still in flight.
+The status RJCT (rejected) tells the sender to pay in a new message, so a rejected payment must never succeed unasked.
+Therefore it is never retried under another id. And the id of an expired payment is made unusable, in case another
+request with that payment is still in flight.
 """
 
-import itertools
 import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raftpay.client import AsyncClient, Outcome, Outcomes, new_id
-from raftpay.errors import OutcomeUnknown, Rejected
+from raftpay.client import AsyncClient, Outcome, ReadOptions, new_id
+from raftpay.errors import ConfigError, OutcomeUnknown, Rejected
 from raftpay.model import Account, CreateTransferResult, Transfer, TransferFlag, TransferQuery, TransferRecord
 from raftpay.model.file_records import ISO_PREFIX
-from raftpay.model.types import BATCH_ITEMS_MAX
 from raftpay.payment_files.iso20022 import values
-from raftpay.payment_files.iso20022.claims import DAY, DONE, HAS_CLAIMS, check_not_paid_without_claims, with_claims
+from raftpay.payment_files.iso20022.claims import rejection_id, with_claims
 from raftpay.payment_files.iso20022.message import TX_PREFIX, IsoMessage, message_digest
+from raftpay.payment_files.iso20022.values import DAY, DONE
 from raftpay.payment_files.iso20022.xml_parser import ORDER, MessageError
 from raftpay.payment_files.register import CURRENCY, DAY_NS, FILES, RUNS, moment, register_record
 
 _R: Final = CreateTransferResult
 # The ledger's result for an id that `_spend` has used up. Messages contain no holds, so it has no other cause.
 EXPIRED: Final = _R.PENDING_TRANSFER_NOT_FOUND
-# The results, which the ledger never uses, of a payment whose claim another has, or whose claim the ledger has refused.
-DUPLICATE: Final = 253
+# The results, which the ledger never uses, of a payment whose claim another has just taken, or the ledger has refused.
+CLAIM_TAKEN: Final = 251
 CLAIM_REFUSED: Final = 252
+# The records of a pain.001 have the hash of its claims, and so of its dates, under this key of their metadata.
+_HAS_CLAIMS: Final = "has_claims"
 # The shortest deadline for a request, even if a payment is about to expire. With less, no answer could arrive in time.
 _ATTEMPT_S_MIN: Final = 1.0
 
@@ -52,6 +54,8 @@ class MessageRecord(NamedTuple):
     done_at: int = 0
     # Whether this call of `begin` created the record.
     is_new: bool = False
+    # When the same payments came with other dates, under this MsgId or with the same latest date, or 0.
+    other_dates_at: int = 0
 
 
 async def open_register(client: AsyncClient, *, deadline_s: float | None = None) -> None:
@@ -83,40 +87,34 @@ async def _write_records(client: AsyncClient, message: IsoMessage, deadline_s: f
     """Write the MsgId's records, all or none, and read them back to learn which message owns the MsgId."""
     # This lookup serves as an access check: it fails unless the caller's token covers all debtor accounts.
     await client.lookup_accounts(list(message.debtors), deadline_s=deadline_s)
-    await check_not_paid_without_claims(client, message, deadline_s)
+    how = ReadOptions(read="linearizable", deadline_s=deadline_s)
+    if message.owed and await client.lookup_transfers(message.record_ids[:1], **how) == [None]:
+        raise ConfigError(
+            f"the MsgId {message.id} is new, and nothing was sent. `owed` is for the doubtful payments that its own "
+            "answer names, so send it without `owed` first"
+        )
     await open_register(client, deadline_s=deadline_s)
     # Only a pain.001 can have several records: one for each debtor account, up to DEBTORS_MAX. Its payments' ids
     # contain the first debtor, so they change if it is resent without that debtor. The other records then keep it from
     # paying again.
     ids = message.record_ids
     reference = f"{message.content} {message.layout.kind} {message.id}"
-    metadata = {"message_id": message.id} | (
-        {HAS_CLAIMS: f"{message.claim_sum:x}"} if message.layout.kind == ORDER else {}
-    )
-    id_records = [register_record(record_id, reference, names=metadata) for record_id in ids]
-    for attempt in itertools.count():
-        order_id = message.order_record_id(attempt)
-        # The order's record comes last. A frozen register spends the first id of the chain, and a new MsgId must help.
-        order_records = [register_record(order_id, f"{ids[0]} {message.id}", names=metadata)] if order_id else []
-        *linked, end = id_records + order_records
-        chain = [*(replace(record, flags=TransferFlag.LINKED) for record in linked), end]
-        outcomes = await client.create_transfers(chain, deadline_s=deadline_s)
-        done, *records = await client.lookup_transfers(
-            [ids[0] + DONE, *ids], read="linearizable", deadline_s=deadline_s
-        )
-        if any(records) or order_id is None:
-            break
-        (earlier,) = await client.lookup_transfers([order_id], read="linearizable", deadline_s=deadline_s)
-        if earlier is None:
-            break
-        # Only equal claims stop a second export. They differ if a date has changed, as "at once" does overnight.
-        if earlier.metadata.get(HAS_CLAIMS) != metadata[HAS_CLAIMS]:
-            await _check_all_rejected(client, earlier, message.count, deadline_s)
+    is_order, dates = message.layout.kind == ORDER, f"{message.claim_sum:x}"
+    metadata = {"message_id": message.id} | ({_HAS_CLAIMS: dates} if is_order else {})
+    *linked, end = (register_record(record_id, reference, names=metadata) for record_id in ids)
+    # The order's record is no part of the chain, because another message with these payments may have written it.
+    orders = [register_record(message.order_record_id, f"{ids[0]} {message.id}", names=metadata)] if is_order else []
+    chain = [*(replace(record, flags=TransferFlag.LINKED) for record in linked), end]
+    outcomes = await client.create_transfers(chain + orders, deadline_s=deadline_s)
+    done, *found = await client.lookup_transfers([ids[0] + DONE, *ids, *(each.id for each in orders)], **how)
+    records = found[: len(ids)]
     # The record describes this very message, whether it was written just now or earlier.
     if records[0] is not None and records[0].reference == reference:
         if done is not None:
             _check_day(message, done)
-        return MessageRecord(records[0].timestamp, done.timestamp if done else 0, outcomes[0].result is _R.CREATED)
+        times = [each.timestamp for each in found if is_order and each and each.metadata.get(_HAS_CLAIMS) != dates]
+        is_new = outcomes[0].result is _R.CREATED
+        return MessageRecord(records[0].timestamp, done.timestamp if done else 0, is_new, min(times, default=0))
     if other := next(filter(None, records), None):
         raise MessageError(
             "DU01",
@@ -125,33 +123,13 @@ async def _write_records(client: AsyncClient, message: IsoMessage, deadline_s: f
             "that were rejected, or are not in that message",
         )
     # No record exists. Either the records were accepted and have been lost since, or the ledger refused them.
-    if outcomes.are_ok:
+    if outcomes[0].result.is_ok:
         raise OutcomeUnknown("the record of this message was in the ledger a moment ago", "Send the same again")
     raise MessageError(
         "NARR",
         f"the ledger cannot record this MsgId: {FILES} and {RUNS} must be open accounts in {CURRENCY}. When an "
         "operator has fixed that, send the payments that are still owed under a new MsgId",
     )
-
-
-async def _check_all_rejected(
-    client: AsyncClient, order: TransferRecord, payment_count: int, deadline_s: float | None
-) -> None:
-    """Raise MessageError unless the earlier message, whose payments `order` records, has rejected them all."""
-    record_id, _, message_id = order.reference.partition(" ")
-    (done,) = await client.lookup_transfers([record_id + DONE], read="linearizable", deadline_s=deadline_s)
-    may_have_paid = done is None
-    for numbers in itertools.batched(range(1, payment_count + 1), BATCH_ITEMS_MAX, strict=False):
-        if not may_have_paid:
-            ids = [f"{record_id}:{number}" for number in numbers]
-            may_have_paid = any(await client.lookup_transfers(ids, read="linearizable", deadline_s=deadline_s))
-    if may_have_paid:
-        raise MessageError(
-            "DU01",
-            f"the same payments for the same date came at {moment(order.timestamp)} with the MsgId {message_id}, and "
-            "may have been made. Send them with that MsgId to learn which were made, and to make those that are "
-            "pending. Only if these are further payments, give them new EndToEndIds",
-        )
 
 
 def _check_day(message: IsoMessage, done: TransferRecord) -> None:
@@ -187,10 +165,10 @@ async def send(client: AsyncClient, payments: Sequence[Transfer], *, deadline_s:
 
     Raises like `AsyncClient.create_transfers`. Calling it again with the same payments is always safe.
     """
-    # A message never mixes returns, payments with claims, and other payments.
+    # A message never mixes returns, payments of an order, and other payments.
     if payments[0].flags & TransferFlag.REVERSAL:
         payments = await _with_originals(client, payments, deadline_s)
-    elif payments[0].target_id:
+    elif payments[0].id.startswith(ISO_PREFIX):
         return await _send_with_claims(client, payments, deadline_s)
     if any(payment.timestamp for payment in payments):
         until_expiry_s = await _spend_expired(client, payments, deadline_s)
@@ -215,33 +193,31 @@ def _result_of(payment: Transfer, outcome: Outcome[CreateTransferResult]) -> int
 
 async def _send_with_claims(client: AsyncClient, payments: Sequence[Transfer], deadline_s: float | None) -> bytes:
     outcomes = await client.create_transfers(list(with_claims(payments)), deadline_s=deadline_s)
-    if outcomes.are_ok:
-        return outcomes.numbers[1::2]
-    results = [_result_of(payment, outcomes[2 * index + 1]) for index, payment in enumerate(payments)]
-    if blocked := [index for index, result in enumerate(results) if result == _R.LINKED_EVENT_FAILED]:
-        # This also reveals a payment that was refused before, or was made without its claim.
-        voids = await _spend(client, [payments[index].id for index in blocked], deadline_s, sent_before=True)
-        for index, void in zip(blocked, voids, strict=True):
-            results[index] = _R.EXISTS if void.result.wire_name.startswith("exists") else void.reason or EXPIRED
-            if results[index] == EXPIRED and not outcomes[2 * index].result.wire_name.startswith("exists"):
-                results[index] = CLAIM_REFUSED
-    return bytes(DUPLICATE if result == EXPIRED else result for result in results)
+    results, rejections, end = bytearray(), [], 0
+    for payment in payments:
+        start, end = end, end + len(payment.target_id.split()) + 1
+        result = outcomes.numbers[end - 1] if outcomes.are_ok else _result_of(payment, outcomes[end - 1])
+        if result == _R.LINKED_EVENT_FAILED:
+            is_taken = any(outcomes[at].result.wire_name.startswith("exists") for at in range(start, end))
+            result = CLAIM_TAKEN if is_taken else CLAIM_REFUSED
+        elif result not in (_R.CREATED, _R.EXISTS) and (own_id := values.own_id(payment)):
+            rejections.append(register_record(rejection_id(payment, own_id), (payment.metadata or {})[DAY]))
+        # An old message has spent the id of a payment that it took for a duplicate.
+        results.append(_R.ID_ALREADY_FAILED if result == EXPIRED else result)
+    await client.create_transfers(rejections, deadline_s=deadline_s)
+    return bytes(results)
 
 
-async def _spend(
-    client: AsyncClient, ids: Sequence[str], deadline_s: float | None, *, sent_before: bool = False
-) -> Outcomes[CreateTransferResult]:
+async def _spend(client: AsyncClient, ids: Sequence[str], deadline_s: float | None) -> None:
     """Make those of the ids that are unused permanently unusable.
 
     Each id is used to void a hold that does not exist. Any payer may try that, and the ledger remembers the refused id.
     """
     voids = [Transfer(id_, "", "", None, flags=TransferFlag.VOID_PENDING, target_id=new_id()) for id_ in ids]
-    outcomes = await client.create_transfers(voids, deadline_s=deadline_s, sent_before=sent_before)
-    for id_, outcome in zip(ids, outcomes, strict=True):
+    for id_, outcome in zip(ids, await client.create_transfers(voids, deadline_s=deadline_s), strict=True):
         name = outcome.result.wire_name
         if outcome.result not in (EXPIRED, _R.ID_ALREADY_FAILED) and not name.startswith("exists"):
             raise Rejected(f"{id_} must not be paid, but the ledger cannot record that: {name}")
-    return outcomes
 
 
 async def _spend_expired(client: AsyncClient, payments: Sequence[Transfer], deadline_s: float | None) -> float:
@@ -271,7 +247,7 @@ async def _with_originals(client: AsyncClient, returns: Sequence[Transfer], dead
     resolved = []
     for payment_return, earlier, original_by_id in zip(returns, earlier_returns, originals_by_id, strict=True):
         if earlier is not None and await _may_be_further_return(client, payment_return, earlier, deadline_s):
-            # Its metadata has another MsgId, so the ledger refuses it as a duplicate, instead of calling it paid.
+            # Its metadata has another MsgId, so the ledger refuses it instead of calling it paid.
             resolved.append(replace(payment_return, target_id=earlier.target_id))
         elif earlier is not None:
             # This return was made before, so it keeps the target that it had then. Its stored metadata may have ids

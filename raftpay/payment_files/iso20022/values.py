@@ -12,7 +12,7 @@ import string
 from typing import Final, NoReturn
 lazy from fractions import Fraction
 
-from raftpay.model import money
+from raftpay.model import Transfer, TransferRecord, money
 from raftpay.model.file_records import digest
 from raftpay.support.times import utc_text
 lazy from raftpay.payment_files.iso20022.xml_parser import Fields, MessageError, agent_paths
@@ -31,6 +31,11 @@ REFERENCE_CONTINUED: Final = "reference_continued"
 ORIGINAL_MESSAGE_ID: Final = "original_message_id"
 # Only a return without an RtrId has this key, with the MsgId of its pacs.004.
 RETURN_MESSAGE_ID: Final = "return_message_id"
+# A payment of a pain.001 has its execution date, and a mark if its EndToEndId is a name, a counter or shared by all.
+DAY: Final = "execution_date"
+GENERIC_ID: Final = "generic_end_to_end_id"
+# The end of the id of the record which says that a message is complete.
+DONE: Final = ":done"
 
 # A UETR, which identifies a payment across banks, must be a UUID of version 4 in lower case.
 UUID4: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}")
@@ -65,6 +70,12 @@ def read_id(fields: Fields, path: str, *, is_required: bool = False) -> str:
     if len(value) > ID_LENGTH_MAX or (is_required and not value):
         refuse("FF01" if value else "CH21", fields, path, f"1 to {ID_LENGTH_MAX} characters")
     return value
+
+
+def own_id(payment: Transfer | TransferRecord) -> str:
+    """Return the payment's EndToEndId if nothing shows that other payments may have it too, or else ""."""
+    metadata = payment.metadata or {}
+    return "" if GENERIC_ID in metadata else metadata.get(END_TO_END_ID, "")
 
 
 def read_uetr(fields: Fields, path: str) -> str:

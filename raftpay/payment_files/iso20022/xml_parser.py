@@ -79,6 +79,7 @@ _ORDER: Final = MessageLayout(
     (
         *_under("PmtId", "InstrId", "EndToEndId", "UETR"),
         *_under("Amt", "InstdAmt", "EqvtAmt/Amt"),
+        "Cdtr/Nm",
         *_account("CdtrAcct"),
         *_REMITTANCE,
     ),

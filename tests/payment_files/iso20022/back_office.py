@@ -2,7 +2,10 @@
 
 import asyncio
 
+import pytest
+
 from raftpay import AsyncClient, Client
+from raftpay.model import Account, AccountFlag
 from raftpay.payment_files.iso20022 import pay_message
 from raftpay_cli.root import run
 from tests.payment_files.iso20022.messages import Payment
@@ -53,3 +56,12 @@ class Office:
     def received(self):
         with Client(self.addresses) as client:
             return client.lookup_accounts([self.ann])[0].balance
+
+
+@pytest.fixture
+def office(cluster, tmp_path_factory, capsys):
+    made = Office(cluster.addresses, tmp_path_factory.mktemp("o"), capsys)
+    limited = Account(made.poor, "EUR", 0, AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
+    with Client(cluster.addresses) as client:
+        client.create_accounts([Account(made.firm, "EUR"), Account(made.ann, "EUR"), limited])
+    return made

@@ -1,20 +1,33 @@
 """The judge's payer with ISO 20022 messages. He believes the answer beside the file, and nothing else.
 
 He changes a message that he has sent, cuts it off and exports it anew, while a colleague sends it to a gateway. He
-often corrects a pain.001 by exporting the whole month again under a new MsgId, with the payments that are made already.
+often corrects a pain.001 by exporting the whole list again under a new MsgId, with the payments that are made already,
+up to five days later. His lists come monthly, weekly, daily or twice a day. Each story draws how his exporter writes
+ids, dates and texts. For a doubtful payment he looks in his books, and declares it as owed if it is.
 """
 
 import asyncio
 import contextlib
+import re
+import sys
 import uuid
+from collections import Counter
 from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 
 from raftpay import AsyncClient
 from raftpay.errors import RaftpayError
+from raftpay.model import CreateTransfers, Transfer, TransferRecord
 from raftpay.payment_files.iso20022 import pay_message
+from raftpay.payment_files.iso20022.message import message_digest
+from raftpay.payment_files.register import DAY_NS
 from tests.payment_files.iso20022.messages import Payment, pacs008, pain001, valid
-from tests.payment_files.pay_judge import Injustice, Line, Story, Told, main
+from tests.payment_files.pay_judge import POOR_PAYER, Injustice, Line, Story, Told, main
+
+REWORDED = " (version 2)"
+# Over all stories: the payments of orders that were meant, and those that were doubted although they were owed.
+TALLY = Counter[str]()
 
 
 def amount_of(line: Line) -> str:
@@ -31,41 +44,118 @@ class MessageStory(Story):
     message_number: int = 0
     is_interbank: bool = False
     exports_all: bool = False
+    id_style: str = "unique"
+    date_style: str = "fixed"
+    text_style: str = "constant"
+    days_between_lists: int = 30
+    # Today, and the day of the present list's first export, both counted from `start`.
+    start: date = field(default_factory=lambda: datetime.now(UTC).date())
+    day: int = 0
+    list_day: int = 0
+    # The list to which each MsgId belongs, by its digest, and how often each kind of payment of this list is meant.
+    lists: dict[str, int] = field(default_factory=dict)
+    meant_kinds: Counter[tuple[object, ...]] = field(default_factory=Counter)
+    doubted: set[Line] = field(default_factory=set)
+    payee_numbers: dict[Line, int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         Story.__post_init__(self)
         self.path = self.folder / "salaries.xml"
-        self.is_interbank = self.dice.random() < 0.3
+        self.is_interbank = self.dice.random() < 0.15
+        if not self.is_interbank:
+            self.id_style = self.dice.choice(["unique", "per payee", "none", "counter", "name", "shared"])
+            self.date_style = self.dice.choice(["fixed", "today", "at once"])
+            self.text_style = self.dice.choice(["constant", "dated", "invoice"])
+            self.days_between_lists = self.dice.choice([30, 7, 7, 1, 1, 0 if self.text_style == "invoice" else 1])
+
+    def open_books(self) -> None:
+        Story.open_books(self)
+        # That is enough for the first of two equal payments.
+        self.apply(CreateTransfers([Transfer("opening", "firm", POOR_PAYER, 100000)]))
+
+    def date_of(self, day: int) -> str:
+        return str(self.start + timedelta(day))
 
     def mean(self, line: Line) -> None:
+        texts = {"dated": f"wages {self.date_of(self.list_day)}", "invoice": f"invoice {next(self.ids)}"}
+        line.forms = [texts.get(self.text_style, "wages")]
+        if self.id_style == "shared":
+            line.payer = POOR_PAYER if self.seed % 2 else "firm"
+        # A message is refused if two payments with an id are the same in everything.
+        while self.id_style in ("name", "shared") and self.meant_kinds[self.kind_of(line)]:
+            line.cents += 1
         self.meant[line.payee] += line.cents
+        self.meant_kinds[self.kind_of(line)] += 1
+        self.doubted.discard(line)
         self.renew(line)
         self.unpaid.append(line)
+        TALLY[f"meant, every {self.days_between_lists} days"] += not self.is_interbank
+
+    def kind_of(self, line: Line) -> tuple[object, ...]:
+        """Lines of one kind can stand for each other."""
+        return self.month, line.payer, line.payee, line.cents, line.forms[0]
+
+    def kind_paid(self, paid: TransferRecord) -> tuple[object, ...]:
+        month, text = self.lists[paid.id.split(":")[2]], paid.reference.removesuffix(REWORDED)
+        return month, paid.debit_account, paid.credit_account, paid.amount, text
+
+    def paid_kinds(self) -> Counter[tuple[object, ...]]:
+        return Counter(map(self.kind_paid, self.node.ledger.lookup_transfers(self.node.created)))
+
+    def check(self, *, is_all: bool = False) -> None:
+        Story.check(self, is_all=is_all)
+        if not self.is_interbank and (twice := self.paid_kinds() - self.meant_kinds):
+            raise Injustice(f"paid twice: {twice}")
 
     def renew(self, line: Line) -> None:
         line.id = str(uuid.UUID(int=self.dice.getrandbits(128), version=4))
 
     def begin_month(self) -> None:
+        """Begin the next list."""
+        self.day = self.list_day = max(
+            self.list_day + self.days_between_lists, self.day + bool(self.days_between_lists)
+        )
         self.next_message()
         Story.begin_month(self)
+        self.node.ahead_ns = self.day * DAY_NS
 
     def next_message(self) -> None:
         self.message_number += 1
         self.exports_all = not self.is_interbank and self.dice.random() < 0.6
         self.sent.clear()
 
+    def correct(self) -> None:
+        """Go on with a new MsgId, perhaps on a later day. No request is in flight for that long."""
+        if self.dice.random() < 0.5:
+            self.node.deliver()
+            self.day = min(self.day + self.dice.choice([1, 1, 3]), self.list_day + 5)
+            self.node.ahead_ns = self.day * DAY_NS
+        self.tell(f"a corrected export on day {self.day}")
+        self.next_message()
+
+    def payment_of(self, number: int, line: Line) -> Payment:
+        payee_number = self.payee_numbers.setdefault(line, 1000 + len(self.payee_numbers))
+        name = f"{line.payee.title()} Ltd"
+        ids = {"per payee": payee_number, "none": "NOTPROVIDED", "counter": number, "name": name, "shared": "WAGES"}
+        dates = {"fixed": self.date_of(self.list_day), "today": self.date_of(self.day), "at once": "1999-01-01"}
+        end_to_end_id, day = str(ids.get(self.id_style, line.id[:13])), dates[self.date_style]
+        return Payment(end_to_end_id, line.payee, amount_of(line), line.forms[-1], line.payer, day, line.id, name=name)
+
     def write(self) -> None:
-        self.version = [
-            (line, Payment(line.id[:8], line.payee, amount_of(line), line.forms[-1], line.payer, uetr=line.id))
-            for line in (self.file if self.exports_all else self.unpaid)
-        ]
+        lines = self.file if self.exports_all else self.unpaid
+        self.version = [(line, self.payment_of(number, line)) for number, line in enumerate(lines, 1)]
         self.save()
 
     def save(self) -> None:
+        self.flags.clear()
         if self.version not in self.sent:
             self.sent.append(self.version)
-        write = pacs008 if self.is_interbank else pain001
-        data = write(*(payment for _, payment in self.version), message_id=f"M{self.message_number}")
+        payments, message_id = [payment for _, payment in self.version], f"M{self.message_number}"
+        self.lists[message_digest("pain.001", message_id)] = self.month
+        if self.is_interbank:
+            data = pacs008(*payments, message_id=message_id)
+        else:
+            data = pain001(*payments, message_id=message_id, created=self.date_of(self.day))
         self.path.write_bytes(data.replace(b"\n<", self.dice.choice([b"\n<", b"\r\n  <"])))
 
     def meddle(self) -> None:
@@ -86,10 +176,13 @@ class MessageStory(Story):
             self.dice.shuffle(self.unpaid)
             self.dice.shuffle(self.file)
         else:
-            self.dice.choice(self.unpaid).forms.append(f"text {len(self.told)}")
+            # The claims of two exports in flight meet only if the id or the text has stayed.
+            if self.id_style in ("none", "counter"):
+                self.node.deliver()
+            line = self.dice.choice(self.file)
+            line.forms.append(line.forms[0] + REWORDED)
         if not self.is_interbank and self.dice.random() < 0.5:
-            self.tell("a corrected export")
-            self.next_message()
+            self.correct()
         self.write()
 
     def copy(self) -> Path:
@@ -125,18 +218,58 @@ class MessageStory(Story):
             raise Injustice(f"exit code {told.code} with {statuses}")
         if "PDNG" in statuses:
             return False
-        reasons = [each.findtext("StsRsnInf/Rsn/Cd") for each in answer.iter("TxInfAndSts")]
-        for (line, _), status, reason in zip(self.version, statuses, reasons, strict=True):
-            if status == "ACSC" or reason == "DUPL":
-                self.unpaid = [each for each in self.unpaid if each is not line]
+        doubts = {}
+        for number, ((line, _), each) in enumerate(zip(self.version, answer.iter("TxInfAndSts"), strict=True), 1):
+            text = " ".join(piece.text for piece in each.iter("AddtlInf"))
+            if each.findtext("TxSts") == "ACSC" or each.findtext("StsRsnInf/Rsn/Cd") == "DUPL":
+                self.believe_paid(line)
+            elif f"--owed {number}," in text:
+                doubts[number] = line, re.search(r"the payment (\S+)", text)[1]
             elif self.is_interbank:
                 self.renew(line)
+        if owed := self.settle(doubts):
+            self.flags["--owed"] = ",".join(map(str, owed))
+            return False
         if "RJCT" in statuses:
             self.fix_file()
         if self.unpaid:
-            self.next_message()
+            self.correct()
             self.write()
         return not self.unpaid
+
+    def believe_paid(self, line: Line) -> None:
+        self.unpaid = [each for each in self.unpaid if each is not line]
+
+    def settle(self, doubts: dict[int, tuple[Line, str]]) -> list[int]:
+        """Return the numbers of the doubtful payments that are owed. Each comes with the id that its answer names."""
+        if not doubts:
+            return []
+        self.node.deliver()
+        missing = self.meant_kinds - self.paid_kinds()
+        in_doubt = {line for line, _ in doubts.values()}
+        missing -= Counter(self.kind_of(line) for line in self.unpaid if line not in in_doubt)
+        owed = []
+        # Of several equal lines, he takes those for owed that he has not seen paid.
+        for number, (line, named_id) in sorted(doubts.items(), key=lambda doubt: doubt[1][0] not in self.unpaid):
+            (named,) = self.node.ledger.lookup_transfers([named_id])
+            if missing[self.kind_of(line)]:
+                missing[self.kind_of(line)] -= 1
+                owed.append(number)
+                self.count_doubt(line, named)
+            elif self.kind_paid(named)[1:] != self.kind_of(line)[1:] and self.id_style != "per payee":
+                raise Injustice(f"payment {number} was made before, but its answer names {named}")
+            else:
+                self.believe_paid(line)
+        return owed
+
+    def count_doubt(self, line: Line, named: TransferRecord) -> None:
+        """Count an owed payment that was doubted. The earlier one must have its text, or an id that seems unique."""
+        has_same_text = named.reference.removesuffix(REWORDED) == line.forms[0]
+        if self.id_style == "unique" or not (has_same_text or self.id_style in ("per payee", "shared")):
+            raise Injustice(f"{line} is doubted, although it plainly differs from {named}")
+        sign = "the same text" if has_same_text else "the same id and another text"
+        TALLY[f"doubted for {sign}, every {self.days_between_lists} days"] += line not in self.doubted
+        self.doubted.add(line)
 
     def refused(self, reason: str, told: Told) -> bool:
         if reason == "DU01":
@@ -156,3 +289,4 @@ class MessageStory(Story):
 
 if __name__ == "__main__":
     main(MessageStory)
+    sys.stdout.writelines(f"{count} {what}\n" for what, count in sorted(TALLY.items()))

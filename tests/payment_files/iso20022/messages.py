@@ -39,6 +39,7 @@ class Payment:
     date: str = "2026-01-05"
     uetr: str = ""
     transaction_id: str = ""
+    name: str = ""
 
 
 def element(name, text):
@@ -54,26 +55,27 @@ def bank(name, bic="BANKDEFF"):
     return f"<{name}><FinInstnId><BICFI>{bic}</BICFI></FinInstnId></{name}>"
 
 
-def document(name, root, message_id, payments, more, body):
+def document(name, root, message_id, payments, more, body, created="2026-01-05"):
     total = sum(Decimal(each.amount) for each in payments)
     return (
         f'<?xml version="1.0" encoding="UTF-8"?>\n<Document xmlns="urn:iso:std:iso:20022:tech:xsd:{name}"><{root}>\n'
-        f"<GrpHdr><MsgId>{message_id}</MsgId><CreDtTm>2026-01-05T09:00:00Z</CreDtTm><NbOfTxs>{len(payments)}</NbOfTxs>"
+        f"<GrpHdr><MsgId>{message_id}</MsgId><CreDtTm>{created}T09:00:00Z</CreDtTm><NbOfTxs>{len(payments)}</NbOfTxs>"
         f"<CtrlSum>{total}</CtrlSum>{more}</GrpHdr>\n{body}</{root}></Document>\n"
     ).encode()
 
 
-def pain001(*payments, message_id="M1"):
+def pain001(*payments, message_id="M1", created="2026-01-05"):
     """A block for each payment."""
     body = "".join(
         f"<PmtInf><PmtInfId>B{number}</PmtInfId><PmtMtd>TRF</PmtMtd><NbOfTxs>1</NbOfTxs>"
         f"<ReqdExctnDt><Dt>{each.date}</Dt></ReqdExctnDt><Dbtr/>{account('DbtrAcct', each.debtor)}{bank('DbtrAgt')}\n"
         f"<CdtTrfTxInf><PmtId><EndToEndId>{each.end_to_end_id}</EndToEndId>{element('UETR', each.uetr)}</PmtId>"
-        f'<Amt><InstdAmt Ccy="EUR">{each.amount}</InstdAmt></Amt>{account("CdtrAcct", each.creditor)}'
+        f'<Amt><InstdAmt Ccy="EUR">{each.amount}</InstdAmt></Amt>{element("Cdtr", element("Nm", each.name))}'
+        f"{account('CdtrAcct', each.creditor)}"
         f"{element('RmtInf', element('Ustrd', each.text))}</CdtTrfTxInf></PmtInf>\n"
         for number, each in enumerate(payments, 1)
     )
-    return document("pain.001.001.09", "CstmrCdtTrfInitn", message_id, payments, "<InitgPty/>", body)
+    return document("pain.001.001.09", "CstmrCdtTrfInitn", message_id, payments, "<InitgPty/>", body, created)
 
 
 SETTLEMENT = "<SttlmInf><SttlmMtd>CLRG</SttlmMtd></SttlmInf>"

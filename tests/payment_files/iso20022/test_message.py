@@ -77,8 +77,8 @@ def test_an_order_becomes_transfers_with_their_end_to_end_ids():
     assert [
         (t.debit_account, t.credit_account, t.amount, t.currency, t.reference, t.metadata) for t in read(ORDER)
     ] == [
-        (FIRM, ANN, 1000, "EUR", "Müller & Co", {"end_to_end_id": "E1"}),
-        (FIRM, BOB, 1815, "EUR", "wages", {"end_to_end_id": "E2"}),
+        (FIRM, ANN, 1000, "EUR", "Müller & Co", {"end_to_end_id": "E1", "execution_date": "2026-01-05"}),
+        (FIRM, BOB, 1815, "EUR", "wages", {"end_to_end_id": "E2", "execution_date": "2026-01-05"}),
     ]
 
 
@@ -145,10 +145,10 @@ FLAWS = {
     "DT01 .*2026-02-30": changed(b"<Dt>2026-01-05", b"<Dt>2026-02-30"),
     "DT01 .*a year before": changed(b"<Dt>2026-01-05", b"<Dt>2020-01-05"),
     "DT01 .*CreDtTm": changed(b"2026-01-05T09:00:00Z", b"yesterday"),
-    "DUPL payments 1 and 3 .*E1": pain001(Payment("E1"), Payment("E2"), Payment("E1", BOB)),
-    "DUPL payments 1 and 2 .*E1": pain001(Payment("E1"), Payment("E1", BOB), Payment("E2")),
-    "DUPL payments 1 and 2 .*E": pain001(Payment("E"), Payment("E")),
-    "DUPL .*UETR": pacs008(Payment("E1", uetr=UETRS[1]), Payment("E2", BOB, uetr=UETRS[1])),
+    "FF01 payments 1 and 3 .*E1": pain001(Payment("E1"), Payment("E2"), Payment("E1", BOB)),
+    "FF01 payments 1 and 2 .*E1": pain001(Payment("E1"), Payment("E1", BOB), Payment("E2")),
+    "FF01 payments 1 and 2 .*E": pain001(Payment("E"), Payment("E")),
+    "FF01 .*UETR": pacs008(Payment("E1", uetr=UETRS[1]), Payment("E2", BOB, uetr=UETRS[1])),
     "CH21 .*UETR": pacs008(Payment("E1")),
     "CH21 .*original": pacs004(Payment("")),
     "CH21 .*MsgId": changed(b"<MsgId>M1</MsgId>", b""),

@@ -4,6 +4,7 @@ import asyncio
 import csv
 import io
 import json
+from dataclasses import replace
 from decimal import Decimal
 from xml.etree import ElementTree
 
@@ -21,24 +22,16 @@ from raftpay.payment_files.iso20022.camt import camt053
 from raftpay.payment_files.register import CURRENCY, FILES, RUNS, register_record
 from tests.conftest import own_cluster
 from tests.harness.tables import table
+from tests.payment_files.iso20022 import back_office
 from tests.payment_files.iso20022.back_office import Office
 from tests.payment_files.iso20022.messages import ANN, UETRS, Payment, pacs004, pacs008, pain001, statuses, valid
 from tests.payment_files.scripted_node import Fate, ScriptedNode
 from tests.server.tls_cluster import level, running
 
 cluster = own_cluster
+office = back_office.office
 
 LIMITED = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
-
-
-@pytest.fixture
-def office(cluster, tmp_path_factory, capsys):
-    made = Office(cluster.addresses, tmp_path_factory.mktemp("o"), capsys)
-    with Client(cluster.addresses) as client:
-        client.create_accounts(
-            [Account(made.firm, "EUR"), Account(made.ann, "EUR"), Account(made.poor, "EUR", 0, LIMITED)]
-        )
-    return made
 
 
 def test_a_message_pays_once_and_gets_the_same_answer_whichever_way_it_comes(office):
@@ -156,7 +149,7 @@ def test_an_order_that_is_exported_again_with_a_new_message_id_is_not_paid_again
 def test_a_corrected_order_pays_only_what_is_new_and_each_order_keeps_its_answer(office, export, answer):
     poor = office.payment("E2", debtor=office.poor)
     order = pain001(office.payment("E1"), poor, office.payment("E3", creditor="typo"))
-    payments = (poor if each == "E2" else office.payment(each, text="reworded") for each in export.split())
+    payments = (poor if each == "E2" else office.payment(each) for each in export.split())
     corrected = pain001(*payments, message_id="M2")
     (first,) = office.post(order)
 
@@ -165,24 +158,6 @@ def test_a_corrected_order_pays_only_what_is_new_and_each_order_keeps_its_answer
     assert [each.split()[-1] for each in statuses(office.answer())[1:]] == answer.split()
     assert [each.xml for each in office.post(order, corrected)] == [first.xml, office.answer()]
     assert office.received() == 1000 * (1 + answer.count("ACSC"))
-
-
-def test_an_order_whose_payments_and_latest_date_are_unchanged_is_not_paid_again_on_the_next_day(office):
-    order = pain001(office.payment("E1", date="1999-01-01"), office.payment("E2", date="2026-01-31"))
-    office.post(order)
-
-    (answer,) = office.post(order.replace(b"M1", b"M2").replace(b"2026-01-05T", b"2026-01-06T"))
-
-    assert (answer.reason, office.received()) == ("DU01", 2000)
-
-
-def test_a_returned_payment_is_paid_again_as_its_rejection_says(office):
-    office.post(pain001(office.payment("E1"), message_id="returned"))
-    assert office.post(pacs004(office.payment("E1"), original="returned"))[0].status == "ACSC"
-
-    assert office.pay(pain001(office.payment("E1"), message_id="M2")) == 1
-    assert "or that one was returned, send it with a new MsgId and a new EndToEndId" in office.said
-    assert (office.pay(pain001(office.payment("E1/2"), message_id="M3")), office.received()) == (0, 1000)
 
 
 def test_a_duplicate_is_called_so_although_its_debtor_has_no_money_left(office):
@@ -194,33 +169,14 @@ def test_a_duplicate_is_called_so_although_its_debtor_has_no_money_left(office):
     assert answers == ["ACSC", "RJCT DUPL"]
 
 
-def test_an_exporter_that_counts_from_1_in_every_file_is_paid(office):
-    changes = [{}, {"amount": "11"}, {"date": "2026-01-06"}, {"creditor": office.poor}, {"debtor": office.poor}]
-
-    for number, change in enumerate(changes):
-        assert office.post(pain001(office.payment("1", **change), message_id=f"M{number}"))[0].status == "ACSC"
-
-
-@pytest.mark.parametrize("shared_id", ["NOTPROVIDED", "wages"])
-def test_payments_without_ids_of_their_own_are_paid_as_often_as_one_order_has_them(office, shared_id):
-    texts = ["rent"] * 3 if shared_id == "NOTPROVIDED" else ["May", "June", "July"]
-    payments = [office.payment(shared_id, text=text) for text in texts]
-
-    assert office.post(pain001(*payments[:2]))[0].status == "ACSC"
-    assert statuses(office.post(pain001(*payments, message_id="M2"))[0].xml)[1:] == ["RJCT DUPL", "RJCT DUPL", "ACSC"]
-    longer = pain001(*payments, office.payment(shared_id, text="rent"), message_id="M3")
-    assert statuses(office.post(longer)[0].xml)[1:] == ["RJCT DUPL"] * 3 + ["ACSC"]
-    assert office.post(pain001(office.payment(shared_id, date="2026-01-04"), message_id="M4"))[0].status == "ACSC"
-
-
 def test_a_payment_keeps_its_status_if_its_unfinished_order_comes_with_other_dates(office):
     office.post(pain001(office.payment("E1")))
     order = pain001(*map(office.payment, ("E1", "E2")), office.payment("E3", date="2999-01-01"), message_id="M2")
     office.post(order)
 
-    (answer,) = office.post(order.replace(b"<Dt>2026-01-05", b"<Dt>2026-01-06").replace(b"2999", b"2026"))
+    (answer,) = office.post(order.replace(b"<Dt>2026-01-05", b"<Dt>2026-01-20").replace(b"2999", b"2026"))
 
-    assert (statuses(answer.xml), office.received()) == (["PART", "RJCT DUPL", "ACSC", "ACSC"], 3000)
+    assert (statuses(answer.xml), office.received()) == (["PART", "RJCT NARR", "ACSC", "ACSC"], 3000)
 
 
 def test_a_payment_that_a_frozen_register_has_refused_is_not_called_a_duplicate(office):
@@ -251,10 +207,14 @@ def test_of_overlapping_orders_at_once_each_payment_is_made_by_one(office):
     assert (sum(statuses(each.xml)[1:].count("ACSC") for each in answers), office.received()) == (6, 6000)
 
 
-def test_of_two_exports_at_once_one_is_paid(office):
-    answers = office.post(*(pain001(office.payment("E1"), message_id=each) for each in ("M1", "M2")))
+@pytest.mark.parametrize(
+    ("end_to_end_ids", "reason"), [("E1 E1", "DUPL"), ("1 01", "NARR"), ("NOTPROVIDED " * 2, "NARR")]
+)
+def test_of_two_exports_at_once_one_is_paid(office, end_to_end_ids, reason):
+    orders = [pain001(office.payment(each), message_id=f"M{at}") for at, each in enumerate(end_to_end_ids.split())]
 
-    assert (sorted(answer.status for answer in answers), office.received()) == (["ACSC", "RJCT"], 1000)
+    assert sum(answer.created for answer in office.post(*orders)) == 1
+    assert sorted(statuses(answer.xml)[1] for answer in office.post(*orders)) == ["ACSC", f"RJCT {reason}"]
 
 
 def test_an_order_that_was_rejected_entirely_may_be_exported_again_until_it_is_paid(office):
@@ -282,17 +242,6 @@ def test_an_order_that_a_frozen_register_has_refused_is_paid_once_under_a_new_me
     assert refused == answer("M1") == ["RJCT NARR"]
     assert [answer("M2"), answer("M3")] == [["ACSC", "ACSC"], ["RJCT", "RJCT DUPL"]]
     assert office.received() == 1000
-
-
-def test_equal_orders_are_all_paid_for_other_dates_or_as_lone_payments_without_ids(office):
-    payments = [office.payment("rent", date=f"2026-0{month}-05") for month in (1, 2)] + [
-        office.payment("NOTPROVIDED")
-    ] * 2
-
-    for number, payment in enumerate(payments):
-        office.post(pain001(payment, message_id=f"M{number}"))
-
-    assert office.received() == 4000
 
 
 @pytest.mark.parametrize("other_date", ["2026-06-05", "2999-01-01"], ids=["finished", "unfinished"])
@@ -323,7 +272,7 @@ def test_a_second_partial_return_without_an_id_is_not_called_paid(office):
         statuses(office.post(pacs004(part, whole, message_id=each, return_id=""))[0].xml) for each in ("R1", "R2", "R1")
     ]
 
-    assert answers == [["ACSC"] * 3, ["PART", "RJCT DUPL", "ACSC"], ["ACSC"] * 3]
+    assert answers == [["ACSC"] * 3, ["PART", "RJCT NARR", "ACSC"], ["ACSC"] * 3]
     assert office.received() == 700
     assert (office.post(pacs004(part, message_id="R3", return_id="second"))[0].status, office.received()) == (
         "ACSC",
@@ -337,10 +286,10 @@ def test_an_interbank_transfer_is_known_by_its_own_id_under_any_message_id(offic
     assert [office.pay(pacs008(*payments, message_id=each)) for each in ("M1", "M2")] == [0, 0]
     assert statuses(office.answer("pacs")) == ["ACSC", "ACSC", "ACSC"]
     (other,) = office.post(pacs008(office.payment("E1", uetr=UETRS[10], amount="11"), message_id="M3"))
-    assert statuses(other.xml) == ["RJCT", "RJCT DUPL"]
+    assert statuses(other.xml) == ["RJCT", "RJCT NARR"]
     # A bank may use a TxId again, for next month's payment of the same amount.
     (later,) = office.post(pacs008(office.payment("E3", transaction_id="T10"), message_id="M4"))
-    assert statuses(later.xml) == ["RJCT", "RJCT DUPL"]
+    assert statuses(later.xml) == ["RJCT", "RJCT NARR"]
     assert office.received() == 2000
 
 
@@ -392,7 +341,7 @@ def test_what_is_unknown_is_pending_and_never_rejected(answered, tmp_path, capsy
 def test_no_refusal_has_a_code_that_reads_as_paid_or_is_no_status_reason():
     codes = {status.rejection_reason(result).iso_reason for result in CreateTransferResult if not result.is_ok}
 
-    assert codes.isdisjoint({None, "AM05", "NOOR", "ARDT", "RF01"})
+    assert codes.isdisjoint({None, "DUPL", "AM05", "NOOR", "ARDT", "RF01"})
 
 
 async def test_a_limited_token_pays_messages_from_its_accounts_and_cannot_touch_those_of_others(
@@ -460,8 +409,11 @@ async def test_a_limited_token_makes_an_equal_payment_once_for_each_date(in_proc
                 rent = Payment("rent", "b", debtor="shop", date=f"2026-0{month}-05")
                 assert (await pay_message(pain001(rent, message_id=f"M{month}"), shop)).status == "ACSC"
             again = await pay_message(pain001(rent, message_id="again"), shop)
+            next_day = pain001(replace(rent, date="2026-01-06"), Payment("1", "b", debtor="shop"), message_id="next")
+            doubts, owed = [await pay_message(next_day, shop, owed=numbers) for numbers in ("", "1")]
         assert statuses(again.xml) == ["RJCT", "RJCT DUPL"]
-        assert (await admin.lookup_accounts(["b"]))[0].balance == 2000
+        assert (statuses(doubts.xml)[1:], statuses(owed.xml)[1:]) == (["RJCT NARR"] * 2, ["ACSC", "RJCT NARR"])
+        assert (await admin.lookup_accounts(["b"]))[0].balance == 3000
 
 
 async def test_a_limited_token_learns_why_it_may_not_debit_an_account_of_its_message(in_process_nodes, tmp_path):

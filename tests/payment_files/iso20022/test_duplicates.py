@@ -1,0 +1,180 @@
+"""A payment of a pain.001 is new, was paid before, or is doubtful. A doubtful one is neither paid nor called paid."""
+
+import pytest
+
+from raftpay.model import Transfer
+from tests.conftest import own_cluster
+from tests.harness.tables import table
+from tests.payment_files.iso20022 import back_office
+from tests.payment_files.iso20022.messages import pacs004, pain001, statuses, valid
+
+cluster = own_cluster
+office = back_office.office
+
+
+def order(office, payments, message_id, **fields):
+    """Payments are separated by commas. Each is an EndToEndId or -, a text and a day of January, separated by bars."""
+    parts = (payment.split("|") for payment in payments.split(", "))
+    return pain001(
+        *(
+            office.payment(
+                end_to_end_id.replace("-", "NOTPROVIDED"),
+                text=text,
+                date=f"2026-01-{day:0>2}",
+                name="Ann Ltd",
+                **fields,
+            )
+            for end_to_end_id, text, day in parts
+        ),
+        message_id=message_id,
+    )
+
+
+def answers(office, message):
+    return " ".join(each.split()[-1] for each in statuses(office.post(message)[0].xml)[1:])
+
+
+def reason(office):
+    return " ".join(each.text for each in valid(office.answer()).iter("AddtlInf"))
+
+
+@table(
+    "first, second, expected",
+    {
+        "the same in everything": ("E1|wages|10", "E1|wages|10", "DUPL"),
+        "another id": ("E1|wages|10", "E2|wages|10", "ACSC"),
+        "a high number is an id": ("5001|wages|10", "5002|wages|10, 5001|wages|10", "ACSC DUPL"),
+        "corrected the next day": ("E1|wages|10", "E1|wages|11", "NARR"),
+        "corrected after five days": ("E1|wages|10", "E1|wages|15", "NARR"),
+        "corrected to an earlier date": ("E1|wages|10", "E1|wages|5", "NARR"),
+        "weekly wages, a day early": ("E1|wages|10", "E1|wages|16", "ACSC"),
+        "last week's wages": ("E1|wages|10", "E1|wages|3", "ACSC"),
+        "the same id with another text": ("E1|run 41|10", "E1|run 42|10", "NARR"),
+        "a name and another invoice": ("Ann Ltd|Invoice 7101|10", "ANN LTD|Invoice 7102|10", "ACSC"),
+        "a name and two invoices": ("Ann Ltd|No 1|10", "Ann Ltd|No 2|10, Ann Ltd|No 1|10", "ACSC NARR"),
+        "a counter and another invoice": ("1|Invoice 7101|10", "1|Invoice 7102|10", "ACSC"),
+        "a counter that has moved": ("1|Invoice 7101|10", "1|Invoice 7100|10, 2|Invoice 7101|11", "ACSC NARR"),
+        "a counter and weekly wages": ("1|wages|10", "1|wages|17", "ACSC"),
+        "a shared id and another invoice": ("ALL|No 1|10, ALL|No 2|10", "ALL|No 3|10", "ACSC"),
+        "a shared id for each export": ("A|No 1|10, A|No 2|10", "B|No 2|10, B|No 3|10", "NARR ACSC"),
+        "no id": ("-|rent|10", "-|rent|10", "NARR"),
+        "no id in lower case": ("notprovided|No 1|10", "notprovided|No 2|10", "ACSC"),
+        "no id and a corrected word": ("-|wages Decmber 26|10", "-|wages December 26|11", "NARR"),
+        "no id and an added number": ("-|wages 12|10", "-|wages 12 v2|10", "NARR"),
+        "no id and a dropped number": ("-|wages 012 v2|10", "-|wages 12|10", "NARR"),
+        "no id and daily wages": ("-|wages 10.1.|10", "-|wages 11.1.|11", "ACSC"),
+        "no id and a number beyond the reference": (f"-|{'x' * 140}1|10", f"-|{'x' * 140}2|10", "ACSC"),
+        "one more of equal payments": ("-|rent|10, -|rent|10", "-|rent|10, -|rent|10, -|rent|10", "NARR NARR ACSC"),
+        "another text hides no equal payment": ("-|garage|10", "-|flat|10, -|garage|10", "NARR NARR"),
+    },
+)
+def test_the_table_decides_and_each_order_keeps_its_answer(office, first, second, expected):
+    orders = order(office, first, "M1"), order(office, second, "M2")
+    paid = answers(office, orders[0])
+
+    assert [answers(office, each) for each in (orders[1], *orders)] == [expected, paid, expected]
+    assert office.received() == 1000 * (paid + expected).count("ACSC")
+
+
+@pytest.mark.parametrize("change", ["amount", "creditor", "debtor"])
+def test_a_payment_with_other_accounts_or_another_amount_is_new(office, change):
+    office.post(order(office, "1|wages|10", "M1"))
+    office.create(Transfer(f"fund-{office.poor}", office.firm, office.poor, 1000))
+
+    assert (
+        answers(office, order(office, "1|wages|10", "M2", **{change: "9" if change == "amount" else office.poor}))
+        == "ACSC"
+    )
+
+
+def test_a_doubt_names_the_closest_payment_and_the_step_that_pays_only_this_one(office):
+    office.post(order(office, "-|flat|10, -|garage|10", "M1"))
+    second = order(office, "-|flat|10, -|garage|11, -|flat|11", "M2")
+
+    assert office.pay(second) == 1
+    assert "doubtful_payment" in office.said
+    assert ":1 of the MsgId M1, made at" in reason(office).partition("--owed 1,")[0]
+    assert "'garage'. Only if this one is owed too, send this same message again with --owed 2," in reason(office)
+
+    assert [office.pay(second, "--owed", "1", "--owed", "3-3") for _ in range(2)] == [1, 1]
+    assert (answers(office, second), office.received()) == ("ACSC NARR ACSC", 4000)
+    assert (office.pay(second, "--owed", "1-3"), office.pay(second), office.received()) == (0, 6, 5000)
+
+
+def test_owed_pays_no_certain_duplicate_and_nothing_in_a_message_that_has_no_answer_yet(office):
+    office.post(order(office, "E1|wages|10, E2|wages|10", "M1"))
+    second = order(office, "E1|wages|10, E2|wages|11", "M2")
+
+    for _ in range(2):
+        assert office.pay(second, "--owed", "1-2") == 2
+        assert "send it without `owed` first" in office.said
+    assert answers(office, second) == "DUPL NARR"
+    for wrong in ("0", "3", "2-1", "all", "1,"):
+        assert office.pay(second, "--owed", wrong) == 2
+        assert "from 1 to 2, like 3,7-9" in office.said
+    assert (office.pay(second, "--owed", "1-2"), answers(office, second), office.received()) == (1, "DUPL ACSC", 3000)
+
+
+@table(
+    "first, resent, expected",
+    {
+        "a shared id": ("ALL|Invoice 7101|10, ALL|Invoice 7102|10", "ALL|Invoice 7102|10", "ACSC"),
+        "equal payments without ids": ("-|rent|10, -|rent|10", "-|rent|10", "NARR"),
+    },
+)
+def test_a_rejected_payment_that_is_resent_is_not_called_paid(office, first, resent, expected):
+    office.create(Transfer(f"fund-{office.poor}", office.firm, office.poor, 1000))
+    assert answers(office, order(office, first, "M1", debtor=office.poor)) == "ACSC AM04"
+    office.create(Transfer(f"more-{office.poor}", office.firm, office.poor, 5000))
+    second = order(office, resent, "M2", debtor=office.poor)
+
+    assert answers(office, second) == expected
+    office.pay(second, "--owed", "1")
+    assert office.received() == 2000
+
+
+def test_last_weeks_rejected_payment_is_not_called_paid_if_it_is_resent_with_the_date_of_this_weeks(office):
+    assert answers(office, order(office, "E1|wages|3", "M1", debtor=office.poor)) == "AM04"
+    office.create(Transfer(f"fund-{office.poor}", office.firm, office.poor, 5000))
+
+    later = [order(office, "E1|wages|10", each, debtor=office.poor) for each in ("this week", "resent")]
+
+    assert [answers(office, each) for each in later] == ["ACSC", "NARR"]
+
+
+def test_a_returned_payment_is_not_called_paid_and_is_made_again_if_it_is_owed(office):
+    office.post(order(office, "E1|wages|10", "returned"))
+    assert office.post(pacs004(office.payment("E1"), original="returned"))[0].status == "ACSC"
+    second = order(office, "E1|wages|10", "M2")
+
+    assert (answers(office, second), office.pay(second, "--owed", "1"), office.received()) == ("NARR", 0, 1000)
+
+
+@pytest.mark.parametrize(("created", "expected"), [("05", "DUPL"), ("06", "NARR"), ("12", "ACSC")])
+def test_at_once_means_the_day_of_the_export(office, created, expected):
+    payment = office.payment("E1", date="1999-01-01")
+    office.post(pain001(payment))
+
+    assert answers(office, pain001(payment, message_id="M2", created=f"2026-01-{created}")) == expected
+
+
+def test_an_order_whose_payments_and_latest_date_are_unchanged_is_not_paid_again_weeks_later(office):
+    payments = office.payment("E1", date="1999-01-01"), office.payment("E2", date="2026-01-31")
+    office.post(pain001(*payments))
+
+    assert answers(office, pain001(*payments, message_id="M2", created="2026-01-31")) == "NARR DUPL"
+
+
+@pytest.mark.parametrize("end_to_end_id", ["E1", "-"])
+def test_a_payment_is_found_behind_the_many_transfers_of_a_busy_debtor(office, end_to_end_id):
+    office.create(*(Transfer(f"{office.firm}-{number}", office.firm, office.poor, 1) for number in range(300)))
+    office.post(order(office, f"{end_to_end_id}|wages|10", "M1"))
+
+    assert answers(office, order(office, f"{end_to_end_id}|wages|11", "M2")) == "NARR"
+
+
+def test_owed_is_refused_for_a_table(office):
+    text = f"id,debit_account,credit_account,amount,currency\np,{office.firm},{office.ann},1.00,EUR\n"
+
+    assert (office.pay(text.encode(), "--owed", "1"), office.received()) == (2, 0)
+    assert "--owed is for a pain.001" in office.said
