@@ -8,6 +8,7 @@ its own. `values.own_id` says whether an EndToEndId is a payment's *own*.
 | its own id | another id | new |
 | its own id | that id, text and date, is the only such payment, and was not returned | paid before (DUPL) |
 | its own id | that id | doubtful |
+| no id of its own, and a text that others in its message have too | that date | doubtful |
 | no id of its own | a text with other numbers, such as those of another invoice | new |
 | no id of its own | any other text | doubtful |
 
@@ -47,10 +48,14 @@ def _numbers(text: str) -> tuple[int, ...]:
 
 
 class _Resemblances:
-    """Finds the earlier payment that a payment resembles most. `since_day` is from the MessageRecord, or None."""
+    """Finds the earlier payment that a payment resembles most.
 
-    def __init__(self, earlier_payments: Iterable[EarlierPayment], since_day: int | None) -> None:
+    From `since_day` on, any date is near. `texts` counts the hashes of the texts in the message.
+    """
+
+    def __init__(self, earlier_payments: Iterable[EarlierPayment], since_day: int | None, texts: Counter[int]) -> None:
         self._since_day = since_day
+        self._texts = texts
         self._index = defaultdict[tuple[object, ...], list[EarlierPayment]](list)
         # For payments that are equal within their message, the resemblances that none of them has taken yet.
         self._remaining = dict[tuple[object, ...], Iterator[EarlierPayment]]()
@@ -79,9 +84,14 @@ class _Resemblances:
         numbers = _numbers(text)
         # A text that only adds numbers, as "wages 12, version 2" does to "wages 12", may still mean the same payment.
         keys = [("first numbers", numbers), *(("numbers", numbers[:end]) for end in range(len(numbers) + 1))]
+        others: Iterable[EarlierPayment] = (each for key in keys for each in self._index.get((moved, *key), ()))
+        if self._texts[hash(text)] > 1:
+            # The numbers in the text of a whole list, such as "payroll run 42", may count its exports.
+            numbered = self._index.get((moved, "first numbers", ()), ())
+            others = chain(others, (each for each in numbered if each.first_day <= day <= each.last_day))
         same = sorted(self._index.get((moved, "text", text), ()), key=lambda each: abs(each.last_day - day))
-        others = (each for key in keys for each in self._index.get((moved, *key), ()) if _text(each.record) != text)
-        yield from (each for each in chain(same, others) if self._is_near(each, day))
+        closest_first = chain(same, (each for each in others if _text(each.record) != text))
+        yield from (each for each in closest_first if self._is_near(each, day))
 
     def _is_near(self, earlier: EarlierPayment, day: int) -> bool:
         is_since = self._since_day is not None and earlier.record.timestamp // DAY_NS >= self._since_day - NEAR_DAYS
@@ -96,7 +106,7 @@ class _Judge:
         client: AsyncClient,
         message: IsoMessage,
         found: list[EarlierPayment],
-        since_day: int | None,
+        others: _Resemblances,
         how: ReadOptions,
     ) -> None:
         self._client = client
@@ -104,10 +114,7 @@ class _Judge:
         self._how = how
         self._paid_ids = {each.record.id for each in found}
         self._movements = {movement(each.record) for each in found}
-        own_prefix = f"{message.record_ids[0]}:"
-        self._resemblances = _Resemblances(
-            (each for each in found if not each.record.id.startswith(own_prefix)), since_day
-        )
+        self._resemblances = others
 
     async def judge(self, batch: LineBatch, payments: Sequence[Transfer]) -> LineBatch:
         """Return the batch with a rejection in place of each payment that is held back."""
@@ -180,11 +187,17 @@ async def screen(
     how = ReadOptions(read="linearizable", deadline_s=deadline_s)
     since_day = record.other_dates_at // DAY_NS if record.other_dates_at else None
     first_day = min(day_number(message.first_day), since_day or message.clock.time // DAY_NS)
-    payments = (payment for batch in batches for payment in _payments_of(batch, message))
+    texts = Counter[int]()
+
+    def count_texts() -> Iterator[Transfer]:
+        for payment in chain.from_iterable(_payments_of(batch, message) for batch in batches):
+            texts[hash(_text(payment))] += 1
+            yield payment
+
     # No time zone reaches a date more than a day before UTC does.
-    judge = _Judge(
-        client, message, await find_earlier(client, payments, first_day - NEAR_DAYS - 1, how), since_day, how
-    )
+    found = await find_earlier(client, count_texts(), first_day - NEAR_DAYS - 1, how)
+    others = (each for each in found if not each.record.id.startswith(f"{message.record_ids[0]}:"))
+    judge = _Judge(client, message, found, _Resemblances(others, since_day, texts), how)
     occurrences = Counter[str]()
     for batch in batches:
         yield await judge.judge(batch, [_with_text_claim(each, occurrences) for each in _payments_of(batch, message)])

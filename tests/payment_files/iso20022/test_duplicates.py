@@ -57,6 +57,8 @@ def reason(office):
         "a counter and weekly wages": ("1|wages|10", "1|wages|17", "ACSC"),
         "a shared id and another invoice": ("ALL|No 1|10, ALL|No 2|10", "ALL|No 3|10", "ACSC"),
         "a shared id for each export": ("A|No 1|10, A|No 2|10", "B|No 2|10, B|No 3|10", "NARR ACSC"),
+        "a counter and the next run": ("1|run 41|10", "1|run 42|10, 2|run 42|10", "NARR ACSC"),
+        "a counter and the next day": ("1|day 10|10", "1|day 11|11, 2|day 11|11", "ACSC ACSC"),
         "no id": ("-|rent|10", "-|rent|10", "NARR"),
         "no id in lower case": ("notprovided|No 1|10", "notprovided|No 2|10", "ACSC"),
         "no id and a corrected word": ("-|wages Decmber 26|10", "-|wages December 26|11", "NARR"),
