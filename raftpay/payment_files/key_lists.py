@@ -71,12 +71,16 @@ class KeyList:
         displaced, unpaid = dict[tuple[object, ...], int](), list[tuple[int, Transfer]]()
         # The lines whose key was paid with other accounts, each with those of its traits that are new to its key.
         changed = dict[int, set[tuple[object, ...]]]()
+        # A list may well be continued from another account, so only one of several payers tells a line from others.
+        payers = {row.debit_account for batch in self._checked for row in cast("list[Transfer]", batch.items)}
         async for line, row, paid in self._rows():
             if paid is None:
                 unpaid.append((line, row))
                 continue
             displaced |= dict.fromkeys(_traits(paid) - _traits(row), line)
-            if (paid.debit_account, paid.credit_account) != (row.debit_account, row.credit_account):
+            if paid.credit_account != row.credit_account or (
+                paid.debit_account != row.debit_account and len(payers) > 1
+            ):
                 changed[line] = _traits(row) - _traits(paid)
         # A malformed line may name anybody.
         skipped = {KeyedIds.hash_in(bad.id): bad.line for batch in self._checked for bad in batch.rejections if bad.id}

@@ -34,6 +34,7 @@ from raftpay.payment_files.iso20022.values import DAY, END_TO_END_ID, GENERIC_ID
 from raftpay.payment_files.iso20022.xml_parser import ORDER
 from raftpay.payment_files.lines import LineBatch, Rejection
 from raftpay.payment_files.register import DAY_NS, moment
+from raftpay.support.shell import shell_quote
 
 # A correction may come after a long weekend, while weekly wages may come a day early.
 NEAR_DAYS: Final = 5
@@ -167,7 +168,7 @@ def _rejection(number: int, payment_id: str, earlier: EarlierPayment, *, is_cert
         return Rejection(number, payment_id, "duplicate_payment", "DUPL", f"Paid before, by {named}. {advice}")
     reason = (
         f"Doubtful, and not paid. It may repeat {named} with the text {paid.reference!r}. Only if this one is owed "
-        f"too, send this same message again with --owed {number}, or over HTTP with ?owed={number}"
+        f"too, send this same message again with --owed {shell_quote(number)}, or over HTTP with ?owed={number}"
     )
     return Rejection(number, payment_id, "doubtful_payment", "NARR", reason)
 

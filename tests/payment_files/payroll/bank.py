@@ -17,6 +17,7 @@ from unittest.mock import patch
 
 from raftpay.client.outcomes import ACCOUNT_RESULTS, TRANSFER_RESULTS, Outcomes
 from raftpay.core.ledger.ledger import Ledger
+from raftpay.core.ledger.slices import run_slices
 from raftpay.errors import ConfigError
 from raftpay.model import (
     Account,
@@ -152,6 +153,10 @@ class _Client:
     async def lookup_accounts(self, ids, **_):
         await self._let_the_other_command_run()
         return self._bank.ledger.lookup_accounts(ids)
+
+    async def lookup_refusals(self, ids, **_):
+        await self._let_the_other_command_run()
+        return run_slices(self._bank.ledger.queries.lookup_refusals(list(ids)))
 
     async def lookup_transfers(self, ids, **_):
         await self._let_the_other_command_run()

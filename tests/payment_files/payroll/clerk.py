@@ -259,11 +259,12 @@ class Clerk:
         await self._pay_apart(sheet, unpaid, options | {"is_new": False}, kill)
 
     async def _renumber(self, sheet, options, kill):
-        """She exports the month again, and gives each paid line its old number and each other line an unused one."""
+        """She exports the month again. A paid line gets its old number and account, and any other an unused number."""
         if sheet.depth < _DEPTH_MAX:
             whole = self._export(sheet.month, self._firm.debts_of(sheet.month))
             whole.options, whole.depth = options | {"is_new": False}, sheet.depth + 1
             whole.numbers = [debt.paid_number or next(self._unused_numbers) for debt in whole.debts]
+            whole.rows = [debt.row._replace(account=(debt.paid_as or debt.row).account) for debt in whole.debts]
             await self._deal(whole, kill)
 
     @staticmethod

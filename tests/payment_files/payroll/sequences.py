@@ -3,7 +3,7 @@
     python -m tests.payment_files.payroll.sequences [--seed N] [--count N] [--way WAY] [--show]
 
 With ids, the employee's number or a row's number as key, she must pay nobody twice. With the payee's account as key
-she may, if an account changes. No account changes in a numbered list, since nothing would identify that line any more.
+she may, if an account changes.
 Without options, this plays 500 fresh sequences in each way.
 """
 
@@ -28,7 +28,7 @@ _FIRST_EXPORTS = {Export.WHOLE: 8, Export.IN_HALVES: 1, Export.TWO_AT_ONCE: 1}
 _LATER_EXPORTS = dict.fromkeys(Export, 1) | {Export.AGAIN: 3, Export.WHOLE: 4, Export.UNPAID_LINES: 3}
 
 
-def _events(dice, way):
+def _events(dice):
     """Yield the events of a sequence, each as the name of a method of Firm or Clerk and its arguments."""
 
     def happens(share):
@@ -51,7 +51,7 @@ def _events(dice, way):
                 ("fix",): 0.6,
                 ("change_amount", back, dice.randrange(120)): 0.12,
                 ("add_debt", back, dice.randrange(120), happens(0.3)): 0.2,
-                ("change_account", back, dice.randrange(120)): 0 if way is Way.ROW_NUMBER else 0.08,
+                ("change_account", back, dice.randrange(120)): 0.08,
                 ("hire", back, dice.randrange(120)): 0.25,
                 ("reword", back): 0.08,
                 ("change_payer", back): 0.08,
@@ -68,7 +68,7 @@ async def _play(seed, way):
     firm = Firm(Habits(dice.choice((3, 6, 12, 40)), *(dice.random() < 0.5 for _ in range(3))))
     with tempfile.TemporaryDirectory() as folder:
         clerk = Clerk(firm, way, Path(folder))
-        for name, *arguments in _events(dice, way):
+        for name, *arguments in _events(dice):
             clerk.log.append(f"# {name} {arguments}")
             result = getattr(firm if hasattr(firm, name) else clerk, name)(*arguments)
             if inspect.isawaitable(result):
