@@ -122,8 +122,10 @@ def test_another_invoice_that_0_14_0_has_called_a_duplicate_is_no_longer_called_
     pay_then(V0_14, invoice(7102, "M2"), is_whole=True)
 
     assert answers(office, invoice(7102, "M2")) == ["NARR"]
+    assert answers(office, invoice(7102, "M2"), "--owed", "1") == ["NARR"]
     assert "send it with a new MsgId" in office.said
-    assert (answers(office, invoice(7102, "M3")), office.has("ann")) == (["ACSC"], [2])
+    assert answers(office, invoice(7102, "M3")) == ["NARR"]
+    assert (answers(office, invoice(7102, "M3"), "--owed", "1"), office.has("ann")) == (["ACSC"], [2])
 
 
 @pytest.mark.parametrize(("commit", "error"), [(V0_13, "#N/A"), (V0_14, "#SAKNAS!")])

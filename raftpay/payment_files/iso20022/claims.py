@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from raftpay.model import Transfer, TransferFlag
 from raftpay.model.file_records import ISO_PREFIX, digest
-from raftpay.payment_files.iso20022.values import NOT_PROVIDED
+from raftpay.payment_files.iso20022.values import DAY, NOT_PROVIDED, full_text
 from raftpay.payment_files.register import register_record
 
 
@@ -36,6 +36,11 @@ def claim_id(payment: Transfer, key: str) -> str:
 def rejection_id(payment: Transfer, end_to_end_id: str) -> str:
     """Return the id of the record that has the date of the first such payment that the ledger rejected."""
     return claim_id(payment, claim_key(payment, end_to_end_id, "rejected"))
+
+
+def text_rejection_id(payment: Transfer) -> str:
+    """Return the id of the record which says that the ledger rejected a payment with this text and date."""
+    return rejection_id(payment, f"\0{full_text(payment)}\0{(payment.metadata or {})[DAY]}")
 
 
 def with_claims(payments: Sequence[Transfer]) -> Iterator[Transfer]:

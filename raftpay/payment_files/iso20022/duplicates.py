@@ -8,9 +8,9 @@ its own. `values.own_id` says whether an EndToEndId is a payment's *own*.
 | its own id | another id | new |
 | its own id | that id, text and date, is the only such payment, and was not returned | paid before (DUPL) |
 | its own id | that id | doubtful |
-| no id of its own, and a text that others in its message have too | that date | doubtful |
-| no id of its own | a text with other numbers, such as those of another invoice | new |
-| no id of its own | any other text | doubtful |
+| no id of its own, and was rejected after each of them was made | another text | new |
+| no id of its own | another date, and a text with other numbers, such as those of another invoice | new |
+| no id of its own | anything else | doubtful |
 
 The id of a payment that is held back stays unused, so that the sender can still declare a doubtful one as owed.
 """
@@ -26,11 +26,11 @@ from msgspec.structs import replace
 
 from raftpay.client import AsyncClient, ReadOptions
 from raftpay.model import Transfer, TransferRecord
-from raftpay.payment_files.iso20022.claims import claim_id, claim_key, occurrence_key, rejection_id
+from raftpay.payment_files.iso20022.claims import claim_id, claim_key, occurrence_key, rejection_id, text_rejection_id
 from raftpay.payment_files.iso20022.earlier_payments import EarlierPayment, day_number, find_earlier, movement
 from raftpay.payment_files.iso20022.message import IsoMessage
 from raftpay.payment_files.iso20022.submission import EXPIRED, MessageRecord
-from raftpay.payment_files.iso20022.values import DAY, END_TO_END_ID, GENERIC_ID, REFERENCE_CONTINUED, own_id
+from raftpay.payment_files.iso20022.values import DAY, END_TO_END_ID, GENERIC_ID, full_text, own_id
 from raftpay.payment_files.iso20022.xml_parser import ORDER
 from raftpay.payment_files.lines import LineBatch, Rejection
 from raftpay.payment_files.register import DAY_NS, moment
@@ -40,28 +40,22 @@ from raftpay.support.shell import shell_quote
 NEAR_DAYS: Final = 5
 
 
-def _text(payment: Transfer | TransferRecord) -> str:
-    return payment.reference + (payment.metadata or {}).get(REFERENCE_CONTINUED, "")
-
-
 def _numbers(text: str) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", text)))
 
 
 class _Resemblances:
-    """Finds the earlier payment that a payment resembles most.
+    """Finds the earlier payment that a payment resembles most. From `since_day` on, any date is near."""
 
-    From `since_day` on, any date is near. `texts` counts the hashes of the texts in the message.
-    """
-
-    def __init__(self, earlier_payments: Iterable[EarlierPayment], since_day: int | None, texts: Counter[int]) -> None:
+    def __init__(self, earlier_payments: Iterable[EarlierPayment], since_day: int | None) -> None:
         self._since_day = since_day
-        self._texts = texts
+        self._latest = dict[object, int]()
         self._index = defaultdict[tuple[object, ...], list[EarlierPayment]](list)
         # For payments that are equal within their message, the resemblances that none of them has taken yet.
         self._remaining = dict[tuple[object, ...], Iterator[EarlierPayment]]()
         for earlier in earlier_payments:
-            moved, text = movement(earlier.record), _text(earlier.record)
+            moved, text = movement(earlier.record), full_text(earlier.record)
+            self._latest[moved] = max(self._latest.get(moved, 0), earlier.record.timestamp)
             numbers = _numbers(text)
             keys = [("id", earlier.record.metadata.get(END_TO_END_ID)), ("text", text), ("numbers", numbers)]
             keys += [("first numbers", numbers[:end]) for end in range(len(numbers))]
@@ -72,26 +66,29 @@ class _Resemblances:
         """Return the closest resemblance first. Without its own id, a payment gets at most one."""
         if not self._index:
             return []
-        moved, text = movement(payment), _text(payment)
+        moved, text = movement(payment), full_text(payment)
         if end_to_end_id := own_id(payment):
             same_id = [each for each in self._index.get((moved, "id", end_to_end_id), ()) if self._is_near(each, day)]
             if not any(GENERIC_ID in each.record.metadata for each in same_id):
-                return sorted(same_id, key=lambda each: (_text(each.record) != text, abs(each.last_day - day)))
+                return sorted(same_id, key=lambda each: (full_text(each.record) != text, abs(each.last_day - day)))
         # Each earlier payment accounts for only one of several equal payments.
         remaining = self._remaining.setdefault((moved, text, day), self._by_text(moved, text, day))
         return [*islice(remaining, 1)]
+
+    def are_before(self, payment: Transfer, record: TransferRecord) -> bool:
+        """Return whether all earlier payments with these accounts and this amount were made before the record."""
+        return self._latest[movement(payment)] < record.timestamp
 
     def _by_text(self, moved: object, text: str, day: int) -> Iterator[EarlierPayment]:
         numbers = _numbers(text)
         # A text that only adds numbers, as "wages 12, version 2" does to "wages 12", may still mean the same payment.
         keys = [("first numbers", numbers), *(("numbers", numbers[:end]) for end in range(len(numbers) + 1))]
-        others: Iterable[EarlierPayment] = (each for key in keys for each in self._index.get((moved, *key), ()))
-        if self._texts[hash(text)] > 1:
-            # The numbers in the text of a whole list, such as "payroll run 42", may count its exports.
-            numbered = self._index.get((moved, "first numbers", ()), ())
-            others = chain(others, (each for each in numbered if each.first_day <= day <= each.last_day))
+        alike = (each for key in keys for each in self._index.get((moved, *key), ()))
+        # On the same date, other numbers may be a corrected typo, or count the exports, as in "payroll run 42".
+        numbered = self._index.get((moved, "first numbers", ()), ())
+        others = chain(alike, (each for each in numbered if each.first_day <= day <= each.last_day))
         same = sorted(self._index.get((moved, "text", text), ()), key=lambda each: abs(each.last_day - day))
-        closest_first = chain(same, (each for each in others if _text(each.record) != text))
+        closest_first = chain(same, (each for each in others if full_text(each.record) != text))
         yield from (each for each in closest_first if self._is_near(each, day))
 
     def _is_near(self, earlier: EarlierPayment, day: int) -> bool:
@@ -127,7 +124,8 @@ class _Judge:
         judged = LineBatch(batch.number, rejections=batch.rejections, position=batch.position)
         for number, payment in zip(batch.lines, payments, strict=True):
             # A payment that the ledger has refused keeps that reason. An old message has spent the ids of duplicates.
-            if (earlier := alike.get(payment.id)) and refusals[payment.id] in (0, EXPIRED):
+            earlier = alike.get(payment.id)
+            if earlier and refusals[payment.id] in (0, EXPIRED) and not self._is_resent(payment, earlier[0], records):
                 is_certain = _is_certain(payment, earlier, records)
                 if is_certain or number not in self._message.owed:
                     judged.rejections.append(_rejection(number, payment.id, earlier[0], is_certain=is_certain))
@@ -142,11 +140,20 @@ class _Judge:
         judged.rejections.sort()
         return judged
 
+    def _is_resent(self, payment: Transfer, closest: EarlierPayment, records: dict[str, TransferRecord | None]) -> bool:
+        """Return whether the ledger has rejected this very text, and no payment since can have taken its place."""
+        rejected = records.get(text_rejection_id(payment))
+        if rejected is None or full_text(closest.record) == full_text(payment):
+            return False
+        return self._resemblances.are_before(payment, rejected)
+
 
 def _evidence_ids(payment: Transfer, earlier: list[EarlierPayment]) -> list[str]:
-    """Return the ids of the payment's claims, and of whatever else `_is_certain` reads."""
-    more = [earlier[0].record.id, rejection_id(payment, own_id(payment))] if earlier and own_id(payment) else []
-    return [*payment.target_id.split(), *more]
+    """Return the ids of the payment's claims, and of whatever else `_is_resent` and `_is_certain` read."""
+    claim_ids = payment.target_id.split()
+    if earlier and own_id(payment) and own_id(earlier[0].record):
+        return [*claim_ids, earlier[0].record.id, rejection_id(payment, own_id(payment))]
+    return [*claim_ids, text_rejection_id(payment)]
 
 
 def _is_certain(payment: Transfer, earlier: list[EarlierPayment], records: dict[str, TransferRecord | None]) -> bool:
@@ -157,7 +164,7 @@ def _is_certain(payment: Transfer, earlier: list[EarlierPayment], records: dict[
     is_resent = rejected is not None and rejected.reference != (payment.metadata or {})[DAY]
     if not (claim and paid) or is_resent:
         return False
-    return claim.reference == paid.id and _text(paid) == _text(payment) and not paid.refunded
+    return claim.reference == paid.id and full_text(paid) == full_text(payment) and not paid.refunded
 
 
 def _rejection(number: int, payment_id: str, earlier: EarlierPayment, *, is_certain: bool) -> Rejection:
@@ -188,17 +195,11 @@ async def screen(
     how = ReadOptions(read="linearizable", deadline_s=deadline_s)
     since_day = record.other_dates_at // DAY_NS if record.other_dates_at else None
     first_day = min(day_number(message.first_day), since_day or message.clock.time // DAY_NS)
-    texts = Counter[int]()
-
-    def count_texts() -> Iterator[Transfer]:
-        for payment in chain.from_iterable(_payments_of(batch, message) for batch in batches):
-            texts[hash(_text(payment))] += 1
-            yield payment
-
+    payments = chain.from_iterable(_payments_of(batch, message) for batch in batches)
     # No time zone reaches a date more than a day before UTC does.
-    found = await find_earlier(client, count_texts(), first_day - NEAR_DAYS - 1, how)
+    found = await find_earlier(client, payments, first_day - NEAR_DAYS - 1, how)
     others = (each for each in found if not each.record.id.startswith(f"{message.record_ids[0]}:"))
-    judge = _Judge(client, message, found, _Resemblances(others, since_day, texts), how)
+    judge = _Judge(client, message, found, _Resemblances(others, since_day), how)
     occurrences = Counter[str]()
     for batch in batches:
         yield await judge.judge(batch, [_with_text_claim(each, occurrences) for each in _payments_of(batch, message)])

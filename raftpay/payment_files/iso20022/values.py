@@ -78,6 +78,10 @@ def own_id(payment: Transfer | TransferRecord) -> str:
     return "" if GENERIC_ID in metadata else metadata.get(END_TO_END_ID, "")
 
 
+def full_text(payment: Transfer | TransferRecord) -> str:
+    return payment.reference + (payment.metadata or {}).get(REFERENCE_CONTINUED, "")
+
+
 def read_uetr(fields: Fields, path: str) -> str:
     """Return the UETR (a payment's UUID) at `path` in lower case, or "" if there is none."""
     uetr = fields.get(path, "").lower()

@@ -263,11 +263,15 @@ class MessageStory(Story):
         return owed
 
     def count_doubt(self, line: Line, named: TransferRecord) -> None:
-        """Count an owed payment that was doubted. The earlier one must have its text, or an id that seems unique."""
+        """Count an owed payment that was doubted. The earlier one must have its text, date or id."""
         has_same_text = named.reference.removesuffix(REWORDED) == line.forms[0]
-        if self.id_style == "unique" or not (has_same_text or self.id_style in ("per payee", "shared")):
+        has_same_id = self.id_style in ("per payee", "shared")
+        has_same_date = named.metadata["execution_date"] == self.date_of(
+            self.list_day if self.date_style == "fixed" else self.day
+        )
+        if self.id_style == "unique" or not (has_same_text or has_same_id or has_same_date):
             raise Injustice(f"{line} is doubted, although it plainly differs from {named}")
-        sign = "the same text" if has_same_text else "the same id and another text"
+        sign = "the same text" if has_same_text else "the same id or date, and another text"
         TALLY[f"doubted for {sign}, every {self.days_between_lists} days"] += line not in self.doubted
         self.doubted.add(line)
 

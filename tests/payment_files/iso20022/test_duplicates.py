@@ -50,22 +50,25 @@ def reason(office):
         "weekly wages, a day early": ("E1|wages|10", "E1|wages|16", "ACSC"),
         "last week's wages": ("E1|wages|10", "E1|wages|3", "ACSC"),
         "the same id with another text": ("E1|run 41|10", "E1|run 42|10", "NARR"),
-        "a name and another invoice": ("Ann Ltd|Invoice 7101|10", "ANN LTD|Invoice 7102|10", "ACSC"),
-        "a name and two invoices": ("Ann Ltd|No 1|10", "Ann Ltd|No 2|10, Ann Ltd|No 1|10", "ACSC NARR"),
-        "a counter and another invoice": ("1|Invoice 7101|10", "1|Invoice 7102|10", "ACSC"),
-        "a counter that has moved": ("1|Invoice 7101|10", "1|Invoice 7100|10, 2|Invoice 7101|11", "ACSC NARR"),
+        "a name and another invoice": ("Ann Ltd|Invoice 7101|10", "ANN LTD|Invoice 7102|11", "ACSC"),
+        "a name and two invoices": ("Ann Ltd|No 1|10", "Ann Ltd|No 2|11, Ann Ltd|No 1|11", "ACSC NARR"),
+        "a counter and another invoice": ("1|Invoice 7101|10", "1|Invoice 7102|11", "ACSC"),
+        "a counter that has moved": ("1|Invoice 7101|10", "1|Invoice 7100|11, 2|Invoice 7101|11", "ACSC NARR"),
         "a counter and weekly wages": ("1|wages|10", "1|wages|17", "ACSC"),
-        "a shared id and another invoice": ("ALL|No 1|10, ALL|No 2|10", "ALL|No 3|10", "ACSC"),
-        "a shared id for each export": ("A|No 1|10, A|No 2|10", "B|No 2|10, B|No 3|10", "NARR ACSC"),
+        "a shared id and another invoice": ("ALL|No 1|10, ALL|No 2|10", "ALL|No 3|11", "ACSC"),
+        "a shared id for each export": ("A|No 1|10, A|No 2|10", "B|No 2|11, B|No 3|11", "NARR ACSC"),
         "a counter and the next run": ("1|run 41|10", "1|run 42|10, 2|run 42|10", "NARR ACSC"),
+        "a run number in each text": ("1|7 run 41|10, 2|8 run 41|10", "1|7 run 42|10, 2|8 run 42|10", "NARR NARR"),
+        "a name and a corrected number": ("Ann Ltd|wages 12/2024|10", "Ann Ltd|wages 12/2025|10", "NARR"),
+        "a shared id and a corrected number": ("ALL|No 1|10, ALL|No 2|10", "ALL|No 20|10", "NARR"),
         "a counter and the next day": ("1|day 10|10", "1|day 11|11, 2|day 11|11", "ACSC ACSC"),
         "no id": ("-|rent|10", "-|rent|10", "NARR"),
-        "no id in lower case": ("notprovided|No 1|10", "notprovided|No 2|10", "ACSC"),
+        "no id in lower case": ("notprovided|No 1|10", "notprovided|No 2|11", "ACSC"),
         "no id and a corrected word": ("-|wages Decmber 26|10", "-|wages December 26|11", "NARR"),
         "no id and an added number": ("-|wages 12|10", "-|wages 12 v2|10", "NARR"),
         "no id and a dropped number": ("-|wages 012 v2|10", "-|wages 12|10", "NARR"),
         "no id and daily wages": ("-|wages 10.1.|10", "-|wages 11.1.|11", "ACSC"),
-        "no id and a number beyond the reference": (f"-|{'x' * 140}1|10", f"-|{'x' * 140}2|10", "ACSC"),
+        "no id and a number beyond the reference": (f"-|{'x' * 140}1|10", f"-|{'x' * 140}2|11", "ACSC"),
         "one more of equal payments": ("-|rent|10, -|rent|10", "-|rent|10, -|rent|10, -|rent|10", "NARR NARR ACSC"),
         "another text hides no equal payment": ("-|garage|10", "-|flat|10, -|garage|10", "NARR NARR"),
     },
@@ -121,6 +124,7 @@ def test_owed_pays_no_certain_duplicate_and_nothing_in_a_message_that_has_no_ans
     "first, resent, expected",
     {
         "a shared id": ("ALL|Invoice 7101|10, ALL|Invoice 7102|10", "ALL|Invoice 7102|10", "ACSC"),
+        "the whole list": ("1|No 1|10, 2|No 2|10", "1|No 2|10, 2|No 1|10", "ACSC NARR"),
         "equal payments without ids": ("-|rent|10, -|rent|10", "-|rent|10", "NARR"),
     },
 )
@@ -133,6 +137,15 @@ def test_a_rejected_payment_that_is_resent_is_not_called_paid(office, first, res
     assert answers(office, second) == expected
     office.pay(second, "--owed", "1")
     assert office.received() == 2000
+
+
+def test_a_rejected_payment_is_doubtful_if_it_may_have_been_made_since_with_another_number(office):
+    assert answers(office, order(office, "1|run 41|10", "M1", debtor=office.poor)) == "AM04"
+    office.create(Transfer(f"fund-{office.poor}", office.firm, office.poor, 5000))
+
+    later = [order(office, f"1|run {run}|10", f"again {run}", debtor=office.poor) for run in (42, 41)]
+
+    assert [answers(office, each) for each in later] == ["ACSC", "NARR"]
 
 
 def test_last_weeks_rejected_payment_is_not_called_paid_if_it_is_resent_with_the_date_of_this_weeks(office):
