@@ -29,6 +29,8 @@ COLUMNS: Final = ("line", "id", "result", "iso_reason", "reason")
 _EARLIER_MAX: Final = 100_000
 # This many bytes at the end of a report are searched for the last line break. Every line is shorter than this.
 _TAIL_BYTES: Final = 64 * 1024
+# These results do not say why the ledger refused an id, so they explain nothing in a later report.
+_NO_CAUSES: Final = ("id_already_failed", "duplicate_payment", "doubtful_payment")
 
 
 class RejectionReport:
@@ -129,7 +131,7 @@ def _read_reasons(path: Path) -> Iterator[Rejection]:
                 )
             for row in islice(csv.reader(file), _EARLIER_MAX):
                 match list(map(csv_writer.unescape_cell, row)):
-                    case [_, line_id, result, iso_reason, reason] if result != "id_already_failed":
+                    case [_, line_id, result, iso_reason, reason] if result not in _NO_CAUSES:
                         yield Rejection(0, line_id, result, iso_reason or None, reason)
     except FileNotFoundError:
         return
