@@ -6,7 +6,7 @@ its own. `values.own_id` says whether an EndToEndId is a payment's *own*.
 | the payment has | the earlier one has | answer |
 | --- | --- | --- |
 | its own id | another id | new |
-| its own id | that id, text and date, is the only such payment, and was not returned | paid before (DUPL) |
+| its own id | that id, text, date and details, is the only such payment, and was not returned | paid before (DUPL) |
 | its own id | that id | doubtful |
 | no id of its own, and was rejected after each of them was made | another text | new |
 | no id of its own | another date, and a text with other numbers, such as those of another invoice | new |
@@ -30,7 +30,7 @@ from raftpay.payment_files.iso20022.claims import claim_id, claim_key, occurrenc
 from raftpay.payment_files.iso20022.earlier_payments import EarlierPayment, day_number, find_earlier, movement
 from raftpay.payment_files.iso20022.message import IsoMessage
 from raftpay.payment_files.iso20022.submission import EXPIRED, MessageRecord
-from raftpay.payment_files.iso20022.values import DAY, END_TO_END_ID, GENERIC_ID, full_text, own_id
+from raftpay.payment_files.iso20022.values import DAY, DETAILS, END_TO_END_ID, GENERIC_ID, full_text, own_id
 from raftpay.payment_files.iso20022.xml_parser import ORDER
 from raftpay.payment_files.lines import LineBatch, Rejection
 from raftpay.payment_files.register import DAY_NS, moment
@@ -160,11 +160,13 @@ def _is_certain(payment: Transfer, earlier: list[EarlierPayment], records: dict[
     if len(earlier) > 1 or not own_id(payment) or not own_id(earlier[0].record):
         return False
     claim, paid, rejected = (records[id_] for id_ in _evidence_ids(payment, earlier))
+    metadata = payment.metadata or {}
     # The claim proves the date. If an equal payment for another date was rejected, this may be that one, sent again.
-    is_resent = rejected is not None and rejected.reference != (payment.metadata or {})[DAY]
+    is_resent = rejected is not None and rejected.reference != metadata[DAY]
     if not (claim and paid) or is_resent:
         return False
-    return claim.reference == paid.id and full_text(paid) == full_text(payment) and not paid.refunded
+    is_same = full_text(paid) == full_text(payment) and paid.metadata.get(DETAILS) == metadata.get(DETAILS)
+    return claim.reference == paid.id and is_same and not paid.refunded
 
 
 def _rejection(number: int, payment_id: str, earlier: EarlierPayment, *, is_certain: bool) -> Rejection:

@@ -292,6 +292,10 @@ class IsoMessage:
         end_to_end_id, metadata = identifiers.end_to_end_id, (transfer.metadata or {}) | {values.DAY: day}
         if self._is_generic(end_to_end_id, fields.get("Cdtr/Nm", "")):
             metadata[values.GENERIC_ID] = "true"
+        ultimate_debtor = fields.get("UltmtDbtr/Nm") or block.get("UltmtDbtr/Nm", "")
+        details = ultimate_debtor, fields.get("UltmtCdtr/Nm", ""), block.get("ReqdExctnDt/DtTm", "")
+        if any(details):
+            metadata[values.DETAILS] = digest("\0".join(details))
         key = claim_key(transfer, end_to_end_id, day)
         if end_to_end_id != values.NOT_PROVIDED:
             self._first_end_to_end_id = self._first_end_to_end_id or end_to_end_id

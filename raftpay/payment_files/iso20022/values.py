@@ -34,6 +34,8 @@ RETURN_MESSAGE_ID: Final = "return_message_id"
 # A payment of a pain.001 has its execution date, and a mark if its EndToEndId is a name, a counter or shared by all.
 DAY: Final = "execution_date"
 GENERIC_ID: Final = "generic_end_to_end_id"
+# It has a hash of its ultimate debtor, ultimate creditor and execution time, if it names any of them.
+DETAILS: Final = "details_hash"
 # The end of the id of the record which says that a message is complete.
 DONE: Final = ":done"
 

@@ -63,7 +63,7 @@ def agent_paths(element: str) -> tuple[str, ...]:
 
 def _block(*dates: str) -> tuple[str, ...]:
     """Return the paths to read in a pain.001's block. `dates` has the execution date's, which vary by version."""
-    return ("PmtInfId", "PmtMtd", "NbOfTxs", "CtrlSum", *dates, *_account("DbtrAcct"))
+    return ("PmtInfId", "PmtMtd", "NbOfTxs", "CtrlSum", *dates, *_account("DbtrAcct"), "UltmtDbtr/Nm")
 
 
 _HEADER: Final = _under("GrpHdr", "MsgId", "CreDtTm", "NbOfTxs", "CtrlSum")
@@ -79,8 +79,10 @@ _ORDER: Final = MessageLayout(
     (
         *_under("PmtId", "InstrId", "EndToEndId", "UETR"),
         *_under("Amt", "InstdAmt", "EqvtAmt/Amt"),
+        "UltmtDbtr/Nm",
         "Cdtr/Nm",
         *_account("CdtrAcct"),
+        "UltmtCdtr/Nm",
         *_REMITTANCE,
     ),
     amount="Amt/InstdAmt",

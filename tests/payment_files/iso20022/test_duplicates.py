@@ -92,6 +92,25 @@ def test_a_payment_with_other_accounts_or_another_amount_is_new(office, change):
     )
 
 
+@table(
+    "old, new",
+    {
+        "ultimate creditor": ("<RmtInf>", "<UltmtCdtr><Nm>{}</Nm></UltmtCdtr><RmtInf>"),
+        "ultimate debtor": ("</Amt>", "</Amt><UltmtDbtr><Nm>{}</Nm></UltmtDbtr>"),
+        "ultimate debtor of the block": ("</DbtrAgt>", "</DbtrAgt><UltmtDbtr><Nm>{}</Nm></UltmtDbtr>"),
+        "time of day": ("<Dt>2026-01-10</Dt>", "<DtTm>2026-01-10T{}:00:00Z</DtTm>"),
+    },
+)
+def test_a_payment_for_another_party_or_time_of_day_is_not_called_paid(office, old, new):
+    orders = [
+        order(office, "E1|fee|10", f"M{number}").replace(old.encode(), new.format(detail).encode())
+        for number, detail in enumerate(("09", "15", "09"))
+    ]
+
+    assert [answers(office, each) for each in orders] == ["ACSC", "NARR", "DUPL"]
+    assert (office.pay(orders[1], "--owed", "1"), office.received()) == (0, 2000)
+
+
 def test_a_doubt_names_the_closest_payment_and_the_step_that_pays_only_this_one(office):
     office.post(order(office, "-|flat|10, -|garage|10", "M1"))
     second = order(office, "-|flat|10, -|garage|11, -|flat|11", "M2")
