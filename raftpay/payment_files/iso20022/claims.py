@@ -3,6 +3,7 @@
 A payment is booked together with its *claims*, or not at all. A claim is a record in the register whose id follows from
 the payment's accounts, amount, date and EndToEndId or text, and whose reference is the payment's id. The ledger accepts
 that id once. The other message's payment stays pending, and duplicates.py judges it when that message is sent again.
+A payment that is a few days late also claims today's date, so that exports of different days are kept apart too.
 
 The payment cannot have that id itself. A rejection would spend it, although a later message may make the payment.
 """

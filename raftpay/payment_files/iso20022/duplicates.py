@@ -33,6 +33,7 @@ from raftpay.payment_files.iso20022.submission import EXPIRED, MessageRecord
 from raftpay.payment_files.iso20022.values import DAY, DETAILS, END_TO_END_ID, GENERIC_ID, full_text, own_id
 from raftpay.payment_files.iso20022.xml_parser import ORDER
 from raftpay.payment_files.lines import LineBatch, Rejection
+from raftpay.payment_files.options import due_clock
 from raftpay.payment_files.register import DAY_NS, moment
 from raftpay.support.shell import shell_quote
 
@@ -159,14 +160,16 @@ def _evidence_ids(payment: Transfer, earlier: list[EarlierPayment]) -> list[str]
 def _is_certain(payment: Transfer, earlier: list[EarlierPayment], records: dict[str, TransferRecord | None]) -> bool:
     if len(earlier) > 1 or not own_id(payment) or not own_id(earlier[0].record):
         return False
-    claim, paid, rejected = (records[id_] for id_ in _evidence_ids(payment, earlier))
+    claim, *_, paid, rejected = (records[id_] for id_ in _evidence_ids(payment, earlier))
     metadata = payment.metadata or {}
-    # The claim proves the date. If an equal payment for another date was rejected, this may be that one, sent again.
+    # If an equal payment for another date was rejected, this may be that one, sent again.
     is_resent = rejected is not None and rejected.reference != metadata[DAY]
     if not (claim and paid) or is_resent:
         return False
+    # An old payment has no date, so only its claim proves that.
+    is_same_day = claim.reference == paid.id and paid.metadata.get(DAY, metadata[DAY]) == metadata[DAY]
     is_same = full_text(paid) == full_text(payment) and paid.metadata.get(DETAILS) == metadata.get(DETAILS)
-    return claim.reference == paid.id and is_same and not paid.refunded
+    return is_same_day and is_same and not paid.refunded
 
 
 def _rejection(number: int, payment_id: str, earlier: EarlierPayment, *, is_certain: bool) -> Rejection:
@@ -202,9 +205,10 @@ async def screen(
     found = await find_earlier(client, payments, first_day - NEAR_DAYS - 1, how)
     others = (each for each in found if not each.record.id.startswith(f"{message.record_ids[0]}:"))
     judge = _Judge(client, message, found, _Resemblances(others, since_day), how)
-    occurrences = Counter[str]()
+    occurrences, today = Counter[str](), str(due_clock(message.clock).now.date())
     for batch in batches:
-        yield await judge.judge(batch, [_with_text_claim(each, occurrences) for each in _payments_of(batch, message)])
+        claiming = [_with_more_claims(each, today, occurrences) for each in _payments_of(batch, message)]
+        yield await judge.judge(batch, claiming)
         await asyncio.sleep(0)
 
 
@@ -216,12 +220,17 @@ def _payments_of(batch: LineBatch, message: IsoMessage) -> list[Transfer]:
     return [replace(payment, metadata=(payment.metadata or {}) | {GENERIC_ID: "true"}) for payment in payments]
 
 
-def _with_text_claim(payment: Transfer, occurrences: Counter[str]) -> Transfer:
-    """Add a claim by the text if the payment's first claim is by a generic id, which another export may change."""
-    metadata = payment.metadata or {}
-    if GENERIC_ID not in metadata:
-        return payment
-    key = claim_key(payment, f"\0{payment.reference}", metadata[DAY])
-    occurrences[payment.debit_account + key] += 1
-    claim = claim_id(payment, occurrence_key(key, occurrences[payment.debit_account + key]))
-    return replace(payment, target_id=f"{payment.target_id} {claim}")
+def _with_more_claims(payment: Transfer, today: str, occurrences: Counter[str]) -> Transfer:
+    """Add the claims that another export of the payment has too, although its date or generic id has changed."""
+    day, end_to_end_id = (payment.metadata or {})[DAY], own_id(payment)
+    days = [] if end_to_end_id else [day]
+    if 0 < day_number(today) - day_number(day) <= NEAR_DAYS:
+        days.append(today)
+    claim_ids = [payment.target_id]
+    for each in days:
+        key = claim_key(payment, end_to_end_id or f"\0{payment.reference}", each)
+        if not end_to_end_id:
+            occurrences[payment.debit_account + key] += 1
+            key = occurrence_key(key, occurrences[payment.debit_account + key])
+        claim_ids.append(claim_id(payment, key))
+    return replace(payment, target_id=" ".join(claim_ids))

@@ -1,5 +1,7 @@
 """A payment of a pain.001 is new, was paid before, or is doubtful. A doubtful one is neither paid nor called paid."""
 
+from datetime import UTC, datetime, timedelta
+
 import pytest
 
 from raftpay.model import Transfer
@@ -205,6 +207,25 @@ def test_a_payment_is_found_behind_the_many_transfers_of_a_busy_debtor(office, e
     office.post(order(office, f"{end_to_end_id}|wages|10", "M1"))
 
     assert answers(office, order(office, f"{end_to_end_id}|wages|11", "M2")) == "NARR"
+
+
+@pytest.mark.parametrize("days_ago", [(1, 0), (3, 1)])
+@pytest.mark.parametrize("end_to_end_id", ["E1", "NOTPROVIDED", "1"])
+def test_exports_of_two_days_that_arrive_together_pay_once(office, end_to_end_id, days_ago):
+    days = [str(datetime.now(UTC).date() - timedelta(ago)) for ago in days_ago]
+    orders = [pain001(office.payment(end_to_end_id, date=day), message_id=day, created=day) for day in days]
+
+    office.post(*orders)
+
+    assert (sorted(answers(office, each) for each in orders), office.received()) == (["ACSC", "NARR"], 1000)
+
+
+@pytest.mark.parametrize("end_to_end_id", ["NOTPROVIDED", "1"])
+def test_equal_payments_of_two_days_in_one_message_are_both_made_at_once(office, end_to_end_id):
+    days = [str(datetime.now(UTC).date() - timedelta(ago)) for ago in (1, 0)]
+    payments = [office.payment(end_to_end_id, date=days[0]), office.payment("NOTPROVIDED", date=days[1])]
+
+    assert answers(office, pain001(*payments, created=days[1])) == "ACSC ACSC"
 
 
 def test_owed_is_refused_for_a_table(office):
