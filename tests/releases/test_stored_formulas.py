@@ -47,7 +47,7 @@ def test_the_content_of_an_iso_message():
         "iso:DE89370400440532013000:f150b5c09551d84c:55692292",
     ]
     assert message.content == "a4bffa42a82da8535c71d18b3641d352"
-    assert message.order_record_id(0) == "iso:DE89370400440532013000:5b139437f9247cf3"
+    assert message.order_record_id == "iso:DE89370400440532013000:5b139437f9247cf3"
 
 
 def test_the_key_of_a_relays_position():
