@@ -41,12 +41,14 @@ def reply_of(ledger, operation, request, prefix=""):
 def digest_of(replies):
     """Of (query, reply) pairs. It leaves out the statuses in pages, because 0.12.0 had wrong ones for changed holds.
 
-    It also leaves out the two empty fields of a freeze, which make an account a map of 16 fields instead of 14.
+    It also leaves out the two empty fields of a freeze, which make an account a map of 16 fields instead of 14. A null
+    overdraft limit counts as the 0 that was recorded for it.
     """
     digest = sha256()
     for (operation, _, _), sent in replies:
         reply = sent.replace(b"\xabfreeze_only\xa0\xadfreeze_reason\xa0", b"")
         reply = reply.replace(b"\xde\x00\x10\xa2id", b"\x8e\xa2id") if reply != sent else reply
+        reply = reply.replace(b"\xafoverdraft_limit\xc0", b"\xafoverdraft_limit\x00")
         is_page = operation is Operations.account_transfers
         digest.update(re.sub(rb"pending_status.(pending|posted|voided|expired)", b"", reply) if is_page else reply)
     return digest.hexdigest()[:8]
