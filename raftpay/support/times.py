@@ -67,7 +67,7 @@ def utc_text(time_ns: int, between: str = " ", digits: int = 0) -> str:
 def loss_period_text(time_ns: int, *, is_exact: bool = False) -> str:
     """Say from when a recovered ledger may lack payments, such as "after 2026-01-31 12:00:00 UTC".
 
-    The time is 0 if the recovery found no committed payment. `is_exact` adds the microseconds.
+    The time is 0 if the recovery could not tell. `is_exact` adds the microseconds.
     """
     if not time_ns:
         return "since the cluster began"

@@ -16,8 +16,8 @@ from raftpay.gateway.api.transactions import Leg
 from raftpay.gateway.api.transfers import Adjustment, NewHold, NewTransfer, Payout, Settlement
 from raftpay.model import Transfer, TransferFlag, TransferRecord
 from raftpay.model.change_feed import TransferColumns
+from raftpay.model.lost_requests import as_sent
 from raftpay.model.types import TransferDetails
-from raftpay.recovery.reconcile.requests import as_sent
 from raftpay_cli.payments.transfer import create
 
 # No two values are equal, so that a mix-up of two fields shows.

@@ -21,7 +21,7 @@ from raftpay.recovery.reconcile.admin_changes import Affected
 from raftpay.recovery.reconcile.loss_record import ComparedLoss, record_omission
 from raftpay.recovery.reconcile.newer_decisions import NewerDecisions
 from raftpay.recovery.reconcile.plan import PlanItem, PlanOptions
-from raftpay.recovery.reconcile.planner import REDATED, all_missing
+from raftpay.recovery.reconcile.planner import MISTAKE, REDATED, all_missing
 from raftpay.recovery.reconcile.replay import (
     PlanSummary,
     dropped_since,
@@ -176,14 +176,15 @@ def apply(
 
     outcome = _Outcome(rest=plan)
     is_sending = plan.count > 0 and not mode.dry_run
-    is_omitting = bool(mode.mistakes or choices.skip) and not mode.dry_run
+    has_mistakes = bool(mode.mistakes) or any(item.why == MISTAKE for item in plan.omitted)
+    is_omitting = (has_mistakes or bool(choices.skip)) and not mode.dry_run
     if is_sending or is_omitting:
         replayer.check_open()
     if is_sending and not mode.yes and not _is_plan_confirmed(settings, plan):
         return ExitCode.NOT_COMMITTED
     # This comes first, so that no interruption leaves a ledger that tells the senders to repeat everything.
     if is_omitting:
-        record_omission(client, old.founding_id, mode.mistakes)
+        record_omission(client, old, mode.mistakes, plan.omitted)
     if is_sending:
         outcome = replayer.send(keeps_going=mode.keep_going, with_ids=settings.is_json)
 

@@ -363,6 +363,8 @@ def _describe_loss(recovery_plan: RecoveryPlan) -> str:
             "Payments that are on none of these disks and in no backup stay missing. Their senders must repeat them "
             "under the same ids, as in docs/recover/after-a-loss.md."
         )
+        if not recovery_plan.complete_until:
+            lost += " Nothing shows when the loss began, so the senders must compare all their payments."
     elif recovery_plan.complete_until:
         lost = (
             "The recovered ledger will have every payment that the old one had at "

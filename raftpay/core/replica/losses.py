@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from raftpay.core.ledger.ledger import Ledger
 from raftpay.core.replica.epochs import Epoch
 from raftpay.model import AuditEvent, SetSetting
-from raftpay.model.protocol.recovery import MISTAKE_MARK, LossInfo, LossState, Omission
+from raftpay.model.protocol.recovery import ACCOUNT_MARK, MISTAKE_MARK, LossInfo, LossState, Omission
 
 # Key prefixes in the ledger's settings. The room for settings is limited by prefix. Skipped ids have a prefix of their
 # own, so that they cannot use up the room that is needed to close a loss.
@@ -98,16 +98,23 @@ def _omission(loss: LossInfo, settings: Mapping[str, bytes], *, is_latest: bool)
 
 def with_names(loss: LossInfo, settings: Mapping[str, bytes]) -> LossInfo:
     """Return the loss with all that is recorded as `skipped`, or as one of its `mistakes`."""
-    prefix = _skipped_prefix(loss.bootstrap_id)
-    names = set[str]()
-    for key, value in settings.items():
-        if key.startswith(prefix):
-            names.update(msgpack.decode(value, type=list[str]))
+    names = {name for name in _names_of(loss, settings) if not name.startswith(ACCOUNT_MARK)}
     marked = {name for name in names if name.startswith(MISTAKE_MARK)}
     mistakes = {name.removeprefix(MISTAKE_MARK) for name in marked if name != MISTAKE_MARK}
     if (opening := _opening_of(loss, settings)) is not None:
         mistakes.update(opening.mistakes)
     return replace(loss, skipped=tuple(sorted(names - marked)), mistakes=tuple(sorted(mistakes)))
+
+
+def account_names(loss: LossInfo, settings: Mapping[str, bytes]) -> set[str]:
+    """Return those of the loss's names that are recorded as standing for accounts. A long one lacks its last letter."""
+    return {name.removeprefix(ACCOUNT_MARK) for name in _names_of(loss, settings) if name.startswith(ACCOUNT_MARK)}
+
+
+def _names_of(loss: LossInfo, settings: Mapping[str, bytes]) -> set[str]:
+    prefix = _skipped_prefix(loss.bootstrap_id)
+    lists = (msgpack.decode(value, type=list[str]) for key, value in settings.items() if key.startswith(prefix))
+    return {name for names in lists for name in names}
 
 
 def described_losses(epoch: Epoch, settings: Mapping[str, bytes]) -> list[LossInfo]:

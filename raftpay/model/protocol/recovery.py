@@ -64,13 +64,16 @@ Omission = Literal["none", "deliberate", "unknown"]
 # In a `skip_lost` request, this mark comes before the name of a mistake. The mark alone says only that something is
 # left out on purpose. No id has a space, so a node that does not know the mark stores it, and skips nothing for it.
 MISTAKE_MARK: Final = " "
+# This mark comes before a name that stands for an account, cut to fit. Limited tokens are not told such a name.
+ACCOUNT_MARK: Final = "  "
 
 
 class LossInfo(Struct, frozen=True):
     """A recovery that may have lost acknowledged payments.
 
     bootstrap_id: the founding id of the cluster that was lost, which also names the loss.
-    index, time: the last log entry that was kept, and its time. What was acknowledged after that may be missing.
+    index, time: the last log entry that was kept, and the time after which acknowledged writes may be missing. The
+        time is 0 if the recovery could not tell when the loss began.
     lineage_before: the lineage that the loss ended.
     state: "open" until it is "reconciled" or "waived". A loss from before command version 6 begins as "untracked".
     closed_by, reason: who closed it, and why it was waived.
@@ -115,6 +118,21 @@ class LineageInfo(Struct, frozen=True):
     lineage: int
     is_admitted: bool
     losses: list[LossInfo]
+
+
+class Turn(Struct, frozen=True):
+    """Whether a sender may go on after a loss, so that the lost requests of all senders come back in their order.
+
+    is_due: True if it may repeat its next request or, if it has none, send new ones.
+    until: it may repeat its requests up to this time of the old ledger. The next one is another sender's.
+    now: the ledger's present time.
+    is_gathering: True in the first seconds, in which no turn is due, because not all senders may have asked yet.
+    """
+
+    is_due: bool
+    until: int
+    now: int
+    is_gathering: bool = False
 
 
 def earliest_loss_time(losses: Sequence[LossInfo], lineage: int | None) -> int | None:

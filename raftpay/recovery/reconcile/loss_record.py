@@ -9,16 +9,21 @@ them out too. Without it they are only *postponed*. Either way the ledger learns
 purpose, and learns the names of the mistakes. A sender's outbox then repeats nothing by itself.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import batched, takewhile
 
 from raftpay.client import Client
-from raftpay.model.protocol.recovery import MISTAKE_MARK, LossInfo
+from raftpay.core.ledger.ledger import Ledger
+from raftpay.core.ledger.rules.permissions import prefix_of
+from raftpay.model import AccountsQuery
+from raftpay.model.protocol.recovery import ACCOUNT_MARK, MISTAKE_MARK, LossInfo
 from raftpay.model.protocol.requests import SKIPPED_PER_REQUEST_MAX
 from raftpay.model.types import ID_LENGTH_MAX
 from raftpay.recovery.backup.rebuild import RebuiltLedger
 from raftpay.recovery.reconcile.old_ledger import Ancestry
+from raftpay.recovery.reconcile.plan import PlanItem
+from raftpay.recovery.reconcile.planner import MISTAKE
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,21 +104,42 @@ class ComparedLoss:
         return closes
 
 
-def record_omission(client: Client, old_id: int, mistakes: Collection[str]) -> None:
-    """Record that payments of the cluster `old_id` are left out on purpose, and name the mistakes among them.
+def try_loss_of(losses: Sequence[LossInfo], old_id: int) -> LossInfo | None:
+    """Return the loss whose record has the mistakes among the payments of the cluster `old_id`, if there is a loss."""
+    # A cluster that no loss names, such as one of several that were bypassed, counts for the latest loss.
+    named = [loss for loss in losses if old_id in (loss.bootstrap_id, loss.bypassed_id)]
+    return next(iter(named or losses[-1:]), None)
+
+
+def record_omission(
+    client: Client, old: RebuiltLedger, mistakes: Collection[str], omitted: Iterable[PlanItem] = ()
+) -> None:
+    """Record that payments of the `old` cluster are left out on purpose, and name the mistakes among them.
+
+    A limited token is not told the names of other people's accounts. So if an account is named, this also records the
+    id of each mistake in `omitted` that such a token has sent.
 
     The ledger must be open. This writes nothing if the ledger knows all that already. Raises ClientError.
     """
-    losses = client.losses()
-    if not losses:
+    if (loss := try_loss_of(client.losses(), old.founding_id)) is None:
         return
-    # A cluster that no loss names, such as one of several that were bypassed, counts for the latest loss.
-    loss = next((loss for loss in losses if old_id in (loss.bootstrap_id, loss.bypassed_id)), losses[-1])
     # A prefix of an id's full length matches only that id. Without its *, it fits into a request.
-    names = {name[:ID_LENGTH_MAX] for name in mistakes} - {*loss.mistakes}
+    names = {name[:ID_LENGTH_MAX] for name in mistakes}
+    if accounts := {name for name in {*names, *loss.mistakes} if _names_an_account(old.ledger, name)}:
+        access = old.ledger.access
+        mistaken = (item for item in omitted if item.why == MISTAKE and item.records)
+        names.update(item.ids[0] for item in mistaken if prefix_of(item.records[0].by, access))
+    names -= {*loss.mistakes}
     if not names and loss.omission != "deliberate":
         names = {""}
+    _send_names(client, loss, {ACCOUNT_MARK + name[: ID_LENGTH_MAX - 1] for name in names & accounts})
     _send_names(client, loss, {MISTAKE_MARK + name for name in names})
+
+
+def _names_an_account(ledger: Ledger, name: str) -> bool:
+    if name.endswith("*"):
+        return bool(ledger.list_accounts(AccountsQuery(prefix=name[:-1], limit=1)).items)
+    return ledger.queries.has_account(name)
 
 
 def _send_names(client: Client, loss: LossInfo, names: Collection[str]) -> None:

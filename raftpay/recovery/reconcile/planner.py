@@ -27,6 +27,8 @@ from functools import cached_property
 from itertools import islice
 from typing import Final
 
+from msgspec.structs import replace
+
 from raftpay.app.paying_again import PaymentEvidence, advice_for_spent_id, last_retry, retry_ids
 from raftpay.core.history.archive import Archive
 from raftpay.core.ledger.ledger import Ledger
@@ -40,11 +42,8 @@ from raftpay.model import (
     Change,
     Command,
     CreateAccounts,
-    CreateTransactions,
-    CreateTransfers,
     Operate,
     SetSetting,
-    Transaction,
     TransactionRecord,
     TransferQuery,
     TransferRecord,
@@ -53,8 +52,9 @@ from raftpay.model import (
 from raftpay.model.audit import AuditSubject, SubjectKind, audit_id
 from raftpay.model.continuations import next_continuation_id
 from raftpay.model.days import PERIOD_SETTINGS, Calendar, day_number
-from raftpay.model.flags import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, VOID
+from raftpay.model.flags import ADJUST, FORCED, IMPORTED, KEEP_REST, PENDING, POST, REVERSAL, VOID
 from raftpay.model.internal_accounts import FILES_ACCOUNT
+from raftpay.model.lost_requests import as_opened, as_sent, step_of, transaction_as_sent, without_hold
 from raftpay.model.types import Step
 from raftpay.recovery.reconcile.admin_changes import (
     Affected,
@@ -78,7 +78,6 @@ from raftpay.recovery.reconcile.comparison import (
 from raftpay.recovery.reconcile.events import events_since, replay_units
 from raftpay.recovery.reconcile.plan import LiveLedger, PlanItem, PlanOptions, PlanVerdict
 from raftpay.recovery.reconcile.refusals import lost_refusals
-from raftpay.recovery.reconcile.requests import as_opened, as_replayed, without_hold
 from raftpay.recovery.reconcile.value_days import ValueDays
 
 # Lookups ask for at most this many records, which fit into one reply even with the largest metadata.
@@ -89,7 +88,7 @@ _KINDS: Final = {FORCED: "forced transfers", PENDING: "holds", POST: "posts", AD
 REDATED: Final = "moved to today"
 CLOSINGS: Final = "period locks"
 _REPEATS: Final = "repeats"
-_MISTAKE: Final = "It is a mistake that you named"
+MISTAKE: Final = "It is a mistake that you named"
 _INCLUDE: Final = "If it should come back, add --include"
 _SUSPECT: Final = f"The restore may have been meant to undo it. {_INCLUDE}"
 _ANOTHER_ACCOUNT: Final = (
@@ -268,7 +267,7 @@ class _Planner(LedgerComparison):
         for then in chain:
             now = present[then.id]
             if now is None and self._try_match_mistake(then.id):
-                yield PlanItem("accounts", [then.id], None, PlanVerdict.OMITTED, _MISTAKE)
+                yield PlanItem("accounts", [then.id], None, PlanVerdict.OMITTED, MISTAKE)
             elif now is None:
                 missing.append(then)
             elif identity_of(now) != identity_of(then):
@@ -330,7 +329,7 @@ class _Planner(LedgerComparison):
             # Only the audit record is replayed, so the item goes by its audit id alone.
             yield PlanItem(kind, ids[-1:], item.step, what=act)
         elif self._try_match_mistake(name):
-            yield item.with_verdict(PlanVerdict.OMITTED, _MISTAKE)
+            yield item.with_verdict(PlanVerdict.OMITTED, MISTAKE)
         elif isinstance(change, SetSetting) and not change.key.startswith(PERIOD_SETTINGS):
             # Always replay the declaration of a custom unit. The ledger refuses it if the unit has other decimals now,
             # which stops the replay before amounts are misread. The item gets no `affected`, because newer_decisions.py
@@ -474,7 +473,7 @@ class _Planner(LedgerComparison):
         `revised` has the same findings as `legs`, after the mistake filter.
         """
         if any(leg.fate is TransferFate.UNDONE for leg in revised):
-            return PlanVerdict.OMITTED, _MISTAKE
+            return PlanVerdict.OMITTED, MISTAKE
         if legs[0].fate is TransferFate.NOTHING:
             return PlanVerdict.OMITTED, legs[0].why
         for leg, later in zip(legs, revised, strict=True):
@@ -514,25 +513,19 @@ class _Planner(LedgerComparison):
 
     def _transfers_step(self, records: list[TransferRecord], transaction: TransactionRecord | None) -> Step:
         """Return the step that replays these transfers, as one linked chain or as the legs of `transaction`."""
-        events = []
+        transfers = []
         for record in records:
-            is_linked = transaction is None and record is not records[-1]
-            event = as_replayed(record, is_linked=is_linked)
+            transfer = as_sent(record)
+            if record.flags & IMPORTED:  # Only an import brings its own timestamp. The ledger assigns any other.
+                transfer = replace(transfer, timestamp=record.timestamp)
             ended_hold = self._ended_holds.get(record.id)
             # The nodes themselves turn the capture of an expired hold into a plain transfer.
             if ended_hold is not None and self.pending_status(ended_hold) != "expired":
-                event = without_hold(event)
-            events.append(event)
+                transfer = without_hold(transfer)
+            transfers.append(transfer)
         expired = [record.id for record in records if record.id in self._expired_request_ids]
-        by = records[0].by
-        # A day of 0 names no original day, which the bookkeeping records of `raftpay pay` do not need.
-        day = 0 if records[-1].debit_account == FILES_ACCOUNT else self._days.calendar.day_of(records[0].timestamp)
-        if transaction is None:
-            return Step(CreateTransfers(events, by), expired=expired, day=day)
-        request = Transaction(
-            transaction.id, events, transaction.conditions, transaction.metadata or None, transaction.reverses
-        )
-        return Step(CreateTransactions([request], by), expired=expired, day=day)
+        payment = transfers if transaction is None else transaction_as_sent(transaction, transfers)
+        return step_of(payment, records[0].by, records[0].timestamp, self._days.calendar, expired)
 
 
 def _transfers_in(events: Iterable[Change]) -> list[TransferRecord]:

@@ -7,7 +7,9 @@ committed different entries at one index. The log has then *forked*, and each gr
    side that has all of the backup. `raftpay reconcile` then brings back what only the other sides have.
 2. The sides have given the same cursors to different events. So readers of the change feed must rewind to the last
    event that all sides share.
-3. Later payments may be on no disk and in no backup, so the loss stays open until an admin waives it.
+3. Only a second side, or a backup that reaches further, shows where the disks were rolled back to. The nodes may have
+   run since, so the end of their log does not. Without that evidence, anything may be missing.
+4. Later payments may be on no disk and in no backup, so the loss stays open until an admin waives it.
 """
 
 from collections.abc import Callable, Sequence
@@ -81,6 +83,8 @@ def _with_others(
     The plan's `shared_end` is the position to which readers rewind. Its `complete_until` is the time up to which the
     ledger is known to have every acknowledged write, which the other sides can only make earlier.
     """
+    if not (others or plan.backup_source):
+        return replace(plan, is_rolled_back=True, complete_until=0, shared_end=lineage_start(state))
     shared_ends = []
     times = [plan.complete_until]
     for side in others:

@@ -75,7 +75,7 @@ def _lineage(ledger: Ledger, context: QueryContext, request: protocol.LineageReq
         return replace(info, losses=[anonymous(loss) for loss in info.losses])
     if context.prefix:
         ids = sorted(request.concerning)
-        return replace(info, losses=[limited_to(loss, context.prefix, ids) for loss in info.losses])
+        return replace(info, losses=[limited_to(loss, ledger, context.prefix, ids) for loss in info.losses])
     return info
 
 

@@ -3,7 +3,8 @@
 Every role may ask, so the answer depends on the caller. A caller without the reader's rights learns no ids. A limited
 caller learns those skipped and mistaken names that concern it. Its prefix cannot tell which these are, because the id
 of a payment need not begin with it, and a lost payment is not there to show its accounts. So the caller lists the ids
-that it cares about, and gets the names that match those or its prefix. Neither kind learns who closed a loss, or why.
+that it cares about, and gets the names that match those or its prefix. It gets no name of somebody else's
+account. Neither kind learns who closed a loss, or why.
 """
 
 from bisect import bisect_left
@@ -14,8 +15,9 @@ from msgspec.structs import replace
 from raftpay.core.ledger.ledger import Ledger
 from raftpay.core.ledger.rules.permissions import is_in_prefix
 from raftpay.core.replica.epochs import Epoch
-from raftpay.core.replica.losses import described_losses, takes_payers_writes
+from raftpay.core.replica.losses import account_names, described_losses, takes_payers_writes
 from raftpay.model.protocol import LineageInfo, LossInfo
+from raftpay.model.types import ID_LENGTH_MAX
 
 
 def describe_lineage(ledger: Ledger, epoch: Epoch, founding_id: int) -> LineageInfo:
@@ -34,22 +36,25 @@ def anonymous(loss: LossInfo) -> LossInfo:
     return replace(loss, closed_by="", reason="", skipped=(), mistakes=())
 
 
-def limited_to(loss: LossInfo, prefix: str, sorted_ids: Sequence[str]) -> LossInfo:
+def limited_to(loss: LossInfo, ledger: Ledger, prefix: str, sorted_ids: Sequence[str]) -> LossInfo:
     """Return the loss as a caller sees it that is limited to `prefix` and has asked about `sorted_ids`."""
-    return replace(
-        anonymous(loss),
-        skipped=tuple(name for name in loss.skipped if _concerns(name, prefix, sorted_ids)),
-        mistakes=tuple(name for name in loss.mistakes if _concerns(name, prefix, sorted_ids)),
-    )
+    accounts = account_names(loss, ledger.settings)
+
+    def is_told(name: str) -> bool:
+        stem = name.removesuffix("*")
+        if is_in_prefix(stem, prefix) or (stem != name and prefix.startswith(stem)):
+            return True
+        is_account = name[: ID_LENGTH_MAX - 1] in accounts or ledger.queries.has_account(name)
+        return not is_account and _matches_any(name, sorted_ids)
+
+    skipped, mistakes = (tuple(filter(is_told, names)) for names in (loss.skipped, loss.mistakes))
+    return replace(anonymous(loss), skipped=skipped, mistakes=mistakes)
 
 
-def _concerns(name: str, prefix: str, sorted_ids: Sequence[str]) -> bool:
+def _matches_any(name: str, sorted_ids: Sequence[str]) -> bool:
     stem = name.removesuffix("*")
-    is_pattern = stem != name
-    if is_in_prefix(stem, prefix) or (is_pattern and prefix.startswith(stem)):
-        return True
     # If any id begins with the stem, the first one that does not sort before it does.
     position = bisect_left(sorted_ids, stem)
     if position == len(sorted_ids):
         return False
-    return sorted_ids[position].startswith(stem) if is_pattern else sorted_ids[position] == name
+    return sorted_ids[position].startswith(stem) if stem != name else sorted_ids[position] == name

@@ -20,13 +20,13 @@ from raftpay.model import (
     TransferRecord,
 )
 from raftpay.model.file_records import next_id
+from raftpay.model.lost_requests import as_sent
 from raftpay.payment_files.register import CURRENCY, FILES, RUNS, register_record
 from raftpay.recovery.reconcile.comparison import (
     TransferFate,
     TransferFinding,
     compare_transfers,
 )
-from raftpay.recovery.reconcile.requests import as_sent
 from tests.core.ledger.random_commands import SECOND, CommandMaker
 from tests.recovery.reconcile.told_ledger import Told
 
