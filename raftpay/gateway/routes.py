@@ -5,7 +5,7 @@ A handler's signature is its only declaration. Request decoding and the OpenAPI 
     @route("PUT", "/v1/accounts/{id}")
     async def put_account(call: ApiCall, body: NewAccount) -> AccountView:
 
-`query` and `body` are structs, a parameter `key` requires an Idempotency-Key header, and the docstring describes the
+`query` and `body` are structs, a parameter `key` takes the Idempotency-Key header, and the docstring describes the
 operation.
 """
 
@@ -154,6 +154,7 @@ class Route:
     decoder: msgspec.json.Decoder[Any] | None = None
     has_body: bool = False
     has_key_or_query: bool = False
+    needs_key: bool = False
     is_write: bool = False
 
 
@@ -176,6 +177,7 @@ def route(method: str, path: str, *, writes_ledger: bool = True, **options: Any)
             decoder=decoder,
             has_body="body" in types,
             has_key_or_query="key" in types or "query" in types,
+            needs_key=types.get("key") is str,
             is_write=method != "GET" and writes_ledger,
             **options,
         )

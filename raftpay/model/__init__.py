@@ -52,6 +52,7 @@ from raftpay.model.types import (
     Account,
     AccountFlag,
     AuditEvent,
+    ChangeFreeze,
     Command,
     Condition,
     CreateAccounts,

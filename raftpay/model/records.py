@@ -28,7 +28,8 @@ ActivityKind = Literal["payment", "hold", "capture", "refund"]
 class Results(Struct, frozen=True, array_like=True):
     """The results of one request, with one result for each of its items.
 
-    timestamp: the timestamp of the request's first item. Item i has timestamp + i.
+    timestamp: the timestamp of the request's first item. Item i has timestamp + i. For the retry of a freeze or an
+    unfreeze, it is the original's.
     results: the number of a CreateAccountResult, CreateTransferResult or OperatorResult for each item.
     """
 
@@ -58,7 +59,8 @@ class AccountRecord(Struct, frozen=True, gc=False):
     by: the caller who opened the account, named as in TransferRecord.
     freeze_only: "debits" or "credits" if the account is frozen in that direction only, and otherwise "". `status` is
     "frozen" for every kind of freeze.
-    freeze_reason: the reason that was given for the present freeze, or "".
+    freeze_reason: the reasons of the freezes in force, oldest first and separated by "; ", or "". A limited token gets
+    "" unless it is a controller's.
     """
 
     id: str
@@ -340,8 +342,10 @@ class Change(Struct, frozen=True, omit_defaults=True, gc=False):
     cursor: pass it as `after` to continue with the next event. No other event ever has the same cursor.
     kind: one of the following. Skip kinds that you do not know, because later releases may add some.
         `account.opened`: `account` as it was opened.
-        `account.frozen`, `account.unfrozen`: `account_id` and its `currency`. A freeze also has its `freeze_only` and
-        `freeze_reason`, as in AccountRecord, and replaces any earlier freeze.
+        `account.frozen`, `account.unfrozen`: `account_id`, its `currency`, and the request's id as `freeze_id`. The
+        kind, `freeze_only` and `freeze_reason` describe the account after the request, as in AccountRecord. So an
+        unfreeze that leaves one direction frozen is an `account.frozen`. A limited token gets the id and the reason
+        only if it is a controller's.
         `account.limit_set`, `account.metadata_set`: also the new `overdraft_limit`, or all of its new `metadata`.
         `transfer.made`, `transfer.reversed`, `hold.placed`, `hold.posted`, `hold.voided`: the new `transfer`.
         `hold.expired`: `transfer` is the hold.
@@ -372,6 +376,7 @@ class Change(Struct, frozen=True, omit_defaults=True, gc=False):
     act: str = ""
     freeze_only: FreezeOnly = ""
     freeze_reason: str = ""
+    freeze_id: str = ""
 
     @property
     def is_internal(self) -> bool:

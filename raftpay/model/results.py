@@ -359,6 +359,10 @@ class OperatorResult(Result):
         "The account is already overdrawn by more than the new limit",
         "give a higher overdraft_limit, fund it first, or add force (--force, FORCE_OVERDRAFT_LIMIT).")
     METADATA_INVALID = 4, DEFINITE, None, _METADATA_LIMITS
+    EXISTS = 5, OK, None, (
+        "Already done", "the same freeze or unfreeze took effect earlier. The account may have changed since.")
+    EXISTS_WITH_DIFFERENT_FIELDS = 6, DEFINITE, "AM05", (
+        "The account has a different freeze or unfreeze with this id", "use another id if you mean a new one.")
 
 
 class AccessResult(Result):

@@ -18,7 +18,7 @@ from raftpay.model import flags as bits
 
 # This release can write commands of any version in this range. It uses an older one while some node needs it. The
 # behaviour of a version never changes, so changing a rule takes a new version.
-COMMAND_VERSION: Final = 7
+COMMAND_VERSION: Final = 8
 COMMAND_VERSION_MIN: Final = 1
 # This command version corrected three rules for transfers. Before it:
 # 1. a post, void or reversal does not inherit its target's reference, and a reversal does not inherit its code;
@@ -52,6 +52,10 @@ TABLE_FILES_VERSION: Final = 6
 ACCOUNT_SEGMENTS_VERSION: Final = 6
 # This command version added FreezeAccount, and changed nothing else.
 FREEZE_VERSION: Final = 7
+# This command version added ChangeFreeze. From it on:
+# 1. a freeze only adds to an earlier one, instead of replacing it (rules/freezes.py);
+# 2. a limited caller cannot post a hold on an account of its own whose debits are frozen.
+FREEZE_IDS_VERSION: Final = 8
 
 AMOUNT_MAX: Final = 2**63 - 1
 TIME_MAX: Final = 2**63 - 1
@@ -101,7 +105,7 @@ Right = Literal["capture", "metadata", "backdate"]
 ExtraRight = Literal["force", "relay"]
 # A payer that is limited to an account prefix gets these rights only if its grant names them.
 OptionalRight = Literal["metadata", "backdate"]
-# The one direction that a freeze stops. "" stands for both.
+# The one direction that a freeze stops, or that an unfreeze allows again. "" stands for both.
 FreezeOnly = Literal["", "debits", "credits"]
 
 
@@ -338,7 +342,7 @@ class OperatorAction(IntEnum):
     FREEZE = 1
     """Stop both sides, or `only` one. Pending transfers can still be voided and still expire."""
     UNFREEZE = 2
-    """Allow transfers again."""
+    """Allow transfers again, on both sides or `only` one."""
     SET_OVERDRAFT_LIMIT = 3
     """Change how far below zero it may go."""
     FORCE_OVERDRAFT_LIMIT = 4
@@ -383,7 +387,7 @@ class UpdateAccount(Struct, frozen=True, array_like=True, tag=7):
 
 
 class Operate(Struct, frozen=True, array_like=True, tag=3):
-    """A request to freeze or unfreeze an account, or to set its overdraft limit to `overdraft_limit`."""
+    """A request to set an account's overdraft limit. Before ChangeFreeze, it also froze and unfroze accounts."""
 
     action: OperatorAction
     account_id: str
@@ -392,11 +396,24 @@ class Operate(Struct, frozen=True, array_like=True, tag=3):
 
 
 class FreezeAccount(Struct, frozen=True, array_like=True, tag=13):
-    """A freeze with a direction or a reason, as the change of an AuditEvent. It exists since command version 7."""
+    """A freeze with a direction or a reason, as the change of an AuditEvent in command version 7."""
 
     account_id: str
     only: FreezeOnly
     reason: str
+
+
+class ChangeFreeze(Struct, frozen=True, array_like=True, tag=14):
+    """A freeze or an unfreeze, as the change of an AuditEvent. It exists since command version 8.
+
+    id: has the form of a transfer's id, but needs to be unique only within the account.
+    """
+
+    account_id: str
+    id: str
+    is_freeze: bool
+    only: FreezeOnly = ""
+    reason: str = ""
 
 
 class Access(Struct, frozen=True, array_like=True, tag=5):
@@ -475,7 +492,7 @@ class AuditEvent(Struct, frozen=True, array_like=True, tag=4):
 
     by: str
     what: str
-    change: Operate | FreezeAccount | Access | SetSetting | None = None
+    change: Operate | FreezeAccount | ChangeFreeze | Access | SetSetting | None = None
 
 
 class SpendId(Struct, frozen=True, array_like=True, tag=10):

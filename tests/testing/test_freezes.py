@@ -1,8 +1,10 @@
 """A freeze with a direction or a reason, as an application sees it through the ledger in memory."""
 
+from uuid import UUID
+
 import pytest
 
-from raftpay import Account, AccountFlag, Rejected, Transfer
+from raftpay import Account, AccountFlag, OutcomeUnknown, Rejected, Transfer
 from raftpay.testing import InMemoryClient
 
 
@@ -50,10 +52,43 @@ def test_nothing_is_available_in_the_direction_that_is_frozen(client, only, avai
         ("freeze", {"reason": None}, "reason: found None, expected text"),
         ("freeze", {"reason": "x" * 141}, "reason: found 141 characters, expected at most 140"),
         ("freeze", {"reason": "one\ntwo"}, "without control characters"),
-        ("unfreeze", {"only": "debits"}, "only: found it with another action"),
+        ("freeze", {"id": ""}, "id: found '', expected 1 to 64"),
+        ("freeze", {"id": "a b"}, "id: found 'a b', expected 1 to 64"),
+        ("unfreeze", {"reason": "why"}, "reason: found it with another action"),
+        ("set_overdraft_limit", {"only": "debits"}, "only: found it with another action"),
+        ("set_overdraft_limit", {"id": "l1"}, "id: found it with another action"),
         ("set_overdraft_limit", {"reason": "why"}, "reason: found it with another action"),
     ],
 )
 def test_a_wrong_direction_or_reason_is_rejected(client, action, details, message):
     with pytest.raises(Rejected, match=message):
         client.operate(action, "wallet", **details)
+
+
+def test_a_second_freeze_lets_no_money_out(client):
+    assert client.operate("freeze", "wallet", reason="court order")
+    assert client.operate("freeze", "wallet", only="credits", reason="top-ups")
+
+    assert not client.create_transfer(Transfer("payout", "wallet", "bank", 50))
+    assert client.lookup_accounts(["wallet"])[0].freeze_reason == "court order; top-ups"
+
+
+def test_the_retry_of_an_unfreeze_lifts_no_later_freeze_and_has_the_time_of_the_original(client):
+    first = client.operate("unfreeze", "wallet", id=UUID(int=7))
+    assert client.operate("freeze", "wallet")
+
+    retry = client.operate("unfreeze", "wallet", id=UUID(int=7))
+
+    assert (bool(retry), retry.result.wire_name, retry.timestamp) == (True, "exists", first.timestamp)
+    assert client.lookup_accounts(["wallet"])[0].status == "frozen"
+    pairs = [("wallet", UUID(int=7)), ("loan", UUID(int=7)), ("wallet", "other"), ("nobody", "")]
+    assert client.lookup_freezes(pairs) == [first.timestamp, None, None, None]
+
+
+def test_an_unknown_outcome_names_the_id_that_the_client_has_made(client):
+    client.ledger.lose_next_reply()
+
+    with pytest.raises(OutcomeUnknown, match="Its id is") as raised:
+        client.operate("freeze", "wallet")
+
+    assert client.operate("freeze", "wallet", id=str(raised.value).split()[-1]).result.wire_name == "exists"

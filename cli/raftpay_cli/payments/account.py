@@ -41,7 +41,7 @@ from raftpay_cli.ledger_client import (
     result_json,
 )
 from raftpay_cli.output import emit, format_time, key_value_table, say, styled_word, table
-from raftpay_cli.payments.options import SEARCH_HELP, label_rows, metadata_option
+from raftpay_cli.payments.options import SEARCH_HELP, id_option, label_rows, metadata_option
 from raftpay_cli.settings import CliSettings
 
 LIST_LIMIT: Final = 100
@@ -168,22 +168,26 @@ def list_accounts(settings: CliSettings, /, metadata: dict[str, str], limit: int
     "--only", type=click.Choice(["debits", "credits"]), help="Stop only this direction. Open holds can still be posted."
 )
 @click.option("--reason", default="", help="Why, for the account, the audit log and the event. Up to 140 characters.")
+@id_option("freeze", is_required=False)
 @pass_settings
-def freeze(settings: CliSettings, account_id: str, only: FreezeOnly | None, reason: str) -> int:
+def freeze(settings: CliSettings, account_id: str, only: FreezeOnly | None, reason: str, given_id: str | None) -> int:
     """Freeze the account ID: no money moves in or out, but pending transfers can still be voided or expire.
 
-    This replaces any earlier freeze of the account, with its direction and its reason.
+    This only adds to an earlier freeze of the account. To allow a direction again, use `unfreeze`.
     """
-    done = f"frozen for {only} only" if only else "frozen"
-    return _operate(settings, OperatorAction.FREEZE, account_id, done=done, only=only or "", reason=reason)
+    done = f"frozen for {only}" if only else "frozen"
+    return _operate(settings, OperatorAction.FREEZE, account_id, done=done, only=only or "", reason=reason, id=given_id)
 
 
 @account.command()
 @click.argument("account_id", metavar="ID")
+@click.option("--only", type=click.Choice(["debits", "credits"]), help="Allow only this direction again.")
+@id_option("unfreeze", is_required=False)
 @pass_settings
-def unfreeze(settings: CliSettings, account_id: str) -> int:
-    """Allow transfers on the account ID again."""
-    return _operate(settings, OperatorAction.UNFREEZE, account_id, done="no longer frozen")
+def unfreeze(settings: CliSettings, account_id: str, only: FreezeOnly | None, given_id: str | None) -> int:
+    """Allow transfers on the account ID again. This ends every freeze of the account, whoever placed it."""
+    done = f"no longer frozen for {only}" if only else "no longer frozen"
+    return _operate(settings, OperatorAction.UNFREEZE, account_id, done=done, only=only or "", id=given_id)
 
 
 @account.command()
@@ -235,11 +239,13 @@ def _report_action(
 
     `action` is the action's name in JSON, and `done` completes the sentence "ACCOUNT is …".
     """
+    is_retry = outcome.result is OperatorResult.EXISTS
+    line = f"{account_id} is unchanged: this {action} took effect earlier" if is_retry else f"{account_id} is {done}"
     if outcome.is_ok:
-        settings.mark_done(f"{account_id} is {done}.")
+        settings.mark_done(f"{line}.")
     value = {**result_json(account_id, outcome.result, outcome.timestamp), "action": action}
     if outcome.is_ok or settings.is_json:
-        emit(value, is_json=settings.is_json, table=lambda: [f"{account_id} is {done}"])
+        emit(value, is_json=settings.is_json, table=lambda: [line])
     return ExitCode.OK if outcome.is_ok else report_refusal(account_id, outcome.result)
 
 

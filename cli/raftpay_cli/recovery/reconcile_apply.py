@@ -107,7 +107,7 @@ class _Replayer:
         self.status = client.status()
         self._feed_end = client.changes_page("end").cursor if self.status.epoch.is_open else ""
         # Watch for decisions that others make from now on, so that the replay does not undo them. For example, a lost
-        # unfreeze must not be replayed after an operator has frozen that account again. `replay_plan` asks
+        # limit must not be replayed after an operator has changed that limit again. `replay_plan` asks
         # `try_approve` before each batch, and plans again if it declines. "@TIME" is the cursor for a point in time.
         cursor = self._feed_end or f"@{self.status.ledger_time}"
         self._newer_decisions = NewerDecisions(client, cursor, partial(compared.read_skips, client))

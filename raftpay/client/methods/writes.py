@@ -9,10 +9,15 @@ from collections.abc import Coroutine, Mapping, Sequence
 from datetime import date
 from functools import partial
 from typing import Any, Final, Unpack, cast
+from uuid import UUID
 
-from raftpay.client.arguments import Creatable, invalid, member_of
+from msgspec.msgpack import Decoder
+from msgspec.structs import replace
+
+from raftpay.client.arguments import Creatable, check_deadline, invalid, member_of
 from raftpay.client.core import ClientCore
 from raftpay.client.creation import ItemCreation, check_known, unknown_after
+from raftpay.client.ids import new_id
 from raftpay.client.outcomes import OPERATOR_RESULTS, Outcome, Outcomes
 from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes, closing_legs, end_holds
 from raftpay.errors import ClientError, OutcomeUnknown, Rejected
@@ -28,7 +33,7 @@ from raftpay.model import (
 )
 from raftpay.model import protocol as rows
 from raftpay.model.flags import FORCED, POST, VOID
-from raftpay.model.freezes import freeze_complaint
+from raftpay.model.freezes import FREEZE_ACTIONS, UNTIL_UPGRADED, combined_freeze, operate_complaint
 from raftpay.model.protocol import Operations
 from raftpay.model.results import Result, SettingResult
 from raftpay.model.types import Id, TransferDetails
@@ -372,7 +377,7 @@ class WriteMethods(ClientCore):
     ) -> Outcome[OperatorResult]:
         """Set keys of an account's metadata. A value of None removes its key, and keys not named are unchanged.
 
-        Like `operate`, this raises OutcomeUnknown instead of retrying a change that may have happened.
+        This raises OutcomeUnknown instead of retrying a change that may have happened, because it has no id.
         """
         pairs = dict(metadata) if isinstance(metadata, Mapping) else metadata
         return _operator_outcome(
@@ -387,23 +392,64 @@ class WriteMethods(ClientCore):
         *,
         only: FreezeOnly = "",
         reason: str = "",
+        id: Id | None = None,
         deadline_s: float | None = None,
     ) -> Outcome[OperatorResult]:
         """Freeze or unfreeze an account, or change its overdraft limit (minor units).
 
-        only: "debits" or "credits" for a freeze that stops only that direction, and lets open holds be captured.
+        A freeze only adds to an earlier one, and only an unfreeze allows a direction again.
+
+        only: "debits" or "credits" to freeze or unfreeze only that direction. While only one direction is frozen, open
+            holds can be captured.
         reason: why the account is frozen, in up to 140 characters. The account, the audit log and the event show it.
+        id: the id of a freeze or an unfreeze, unique within the account. By default it is a new one. Sending it again
+            changes nothing, and gives `exists` with the original's timestamp. Pass it if you retry the call yourself.
 
-        A freeze replaces any earlier one.
-
-        These actions have no id, so a retry could undo a later action. If the action may have happened, the call
-        therefore raises OutcomeUnknown at once. Look up the account before you send the action again.
+        A change of the limit has no id, so a retry could undo a later change. If it may have happened, the call
+        therefore raises OutcomeUnknown at once. Look up the account before you send it again.
         """
         action = member_of(OperatorAction, action, "action")
-        if complaint := freeze_complaint(only, reason, is_freeze=action is OperatorAction.FREEZE):
+        given_id = str(id) if isinstance(id, UUID) else id
+        if complaint := operate_complaint(action, only, reason, given_id):
             raise invalid(*complaint)
-        request = rows.OperateRequest(action, account_id, overdraft_limit, only, reason)
-        return _operator_outcome(await self._ask(Operations.operate, request, deadline_s=deadline_s))
+        request = rows.OperateRequest(action, account_id, overdraft_limit, only, reason, given_id or "")
+        return _operator_outcome(await self._operate(request, deadline_s))
+
+    async def _operate(
+        self,
+        request: rows.OperateRequest,
+        deadline_s: float | None = None,
+        variant: tuple[str, Decoder[Any]] | None = None,
+    ) -> Any:  # The reply is Any because `variant` decides its type.
+        """Send the request, and return the reply. A freeze or an unfreeze without an id gets a new one.
+
+        A cluster that still has a node of 0.14.0 takes no id, and is sent the request without one where that cannot
+        lift a freeze unnoticed.
+        """
+        ask = partial(self._ask, Operations.operate, variant=variant)
+        if request.action not in FREEZE_ACTIONS:
+            return await ask(request, deadline_s=deadline_s)
+        deadline_s = self._deadline_s if deadline_s is None else check_deadline(deadline_s)
+        clock = asyncio.get_running_loop().time
+        ends_s = clock() + deadline_s
+        id_ = request.id or new_id()
+        try:
+            return await ask(replace(request, id=id_), deadline_s=deadline_s)
+        except OutcomeUnknown as error:
+            if not request.id:
+                error.args += (f"Its id is {id_}",)
+            raise
+        except Rejected as error:
+            if error.code != "unsupported":
+                raise
+            _check_needs_no_upgrade(request)
+        if request.action is OperatorAction.FREEZE:
+            lookup = rows.LookupRequest([request.account_id])
+            left_s = max(ends_s - clock(), _WAIT_S_MIN)
+            (account,) = await self._ask(Operations.lookup_accounts, lookup, read="linearizable", deadline_s=left_s)
+            only, reason = combined_freeze(account, request.only, request.reason)
+            request = replace(request, only=only, reason=reason)
+        return await ask(replace(request, id=""), deadline_s=max(ends_s - clock(), _WAIT_S_MIN))
 
     async def set_unit(
         self, code: str, decimals: int, *, in_use: bool = False, deadline_s: float | None = None
@@ -422,6 +468,17 @@ class WriteMethods(ClientCore):
             raise invalid("decimals", f"{code} has others, which never change: see `raftpay unit list`")
         if refusal:
             raise Rejected("the ledger has 4,096 units, and records no more", code="limit")
+
+
+def _check_needs_no_upgrade(request: rows.OperateRequest) -> None:
+    """Raise Rejected for an unfreeze that a cluster without command version 8 cannot carry out as it was asked."""
+    if request.action is not OperatorAction.UNFREEZE or not (request.only or request.id):
+        return
+    if request.only:
+        field, lack = "only", "be limited to one direction. Nothing was changed. Finish the upgrade first"
+    else:
+        field, lack = "id", "have an id, so a retry could lift a later freeze. Finish the upgrade, or leave the id out"
+    raise Rejected(f"{field}: {UNTIL_UPGRADED}, an unfreeze cannot {lack}", code="unsupported", field=field)
 
 
 def _cause_of(error: ClientError) -> ClientError:

@@ -38,6 +38,7 @@ from raftpay.core.history.files import state_file
 from raftpay.core.history.index.pages import check_pages
 from raftpay.core.history.parquet.store import TableStore
 from raftpay.core.history.summaries import decode_summary_file, summary_of
+from raftpay.core.ledger.notes import NoteKind
 from raftpay.core.ledger.sealed_history import BalanceColumns
 from raftpay.core.storage.atomic_files import read_whole
 from raftpay.core.storage.background import STEP_BYTES, Steps
@@ -333,12 +334,13 @@ def _transaction_problems(transfers: TableColumns) -> Iterator[str]:
     ids = transfers.texts["id"]
     transaction_ids = list(transfers.texts.get("transaction_id", ()))
     expected = [""] * len(transaction_ids)
-    # A NOTE row with an id is a transaction, and its `link` is the row of its first leg. Other notes have no id.
-    for place in np.flatnonzero(transfers.numbers["flags"] == NOTE).tolist():
+    # The `link` of a transaction's note is the row of its first leg.
+    is_transaction = (transfers.numbers["flags"] == NOTE) & (transfers.numbers["code"] == NoteKind.TRANSACTION)
+    for place in np.flatnonzero(is_transaction).tolist():
         first = int(transfers.numbers["link"][place]) - transfers.first
-        if ids[place] and not 0 <= first < place:
+        if not 0 <= first < place:
             yield f"the transaction {ids[place]} has no legs before it"
-        elif ids[place]:
+        else:
             expected[first:place] = [ids[place]] * (place - first)
     if transaction_ids != expected:
         yield "some rows name another transaction than the one that they are legs of"

@@ -34,6 +34,7 @@ from raftpay.core.ledger.rules.admin_actions import (
     withhold_later_rights,
 )
 from raftpay.core.ledger.rules.batches import BatchApplier
+from raftpay.core.ledger.rules.freezes import original_of
 from raftpay.core.ledger.rules.replays import replay
 from raftpay.core.ledger.rules.transfers import TransferCreator
 from raftpay.core.ledger.sealed_history import SealedHistory
@@ -57,6 +58,7 @@ from raftpay.model.records import (
     TransferQuery,
     TransferRecord,
 )
+from raftpay.model.results import OperatorResult
 from raftpay.model.types import (
     CALLERS_VERSION,
     COMMAND_VERSION,
@@ -67,6 +69,7 @@ from raftpay.model.types import (
     TIME_MAX,
     Access,
     AuditEvent,
+    ChangeFreeze,
     Command,
     CreateAccounts,
     CreateTransactions,
@@ -276,6 +279,18 @@ class Ledger:
         results = self._accounts.create_all(0, len(request.items), time)
         self._account_reader.end()
         return Results(time, results)
+
+    def _operate(self, request: Operate, time: int) -> Results:
+        return Results(time, [int(operate(self._tables, request, time, self._transfers.version))])
+
+    def _act(self, request: AuditEvent, time: int) -> Results:
+        """Apply an admin action. The retry of a freeze or an unfreeze gets the time of the original."""
+        result = apply_audit_event(self._tables, request, time, self._transfers.version)
+        if isinstance(request.change, ChangeFreeze) and result is OperatorResult.EXISTS:
+            original = original_of(self._tables, request.change)
+            assert original is not None, "its id exists"
+            time = original.time
+        return Results(time, [int(result)])
 
     def _create(self, request: CreateTransfers | CreateTransactions, time: int) -> Results:
         return self._applier.apply(DecodedCommand(request, time))[0]
@@ -528,13 +543,8 @@ _RULES: Final[dict[type, _Rule]] = {
     CreateTransactions: _batch(Ledger._create),
     RepeatTransfers: _batch(Ledger._repeat),
     RepeatTransactions: _batch(Ledger._repeat),
-    Operate: _single_item_rule(operate),
-    AuditEvent: _Rule(
-        lambda ledger, request, time: Results(
-            time, [int(apply_audit_event(ledger._tables, request, time, ledger._transfers.version))]
-        ),
-        lambda _: 1,
-    ),
+    Operate: _Rule(Ledger._operate, lambda _: 1),
+    AuditEvent: _Rule(Ledger._act, lambda _: 1),
     UpdateAccount: _single_item_rule(update_account),
     SetSetting: _single_item_rule(lambda tables, change, _: tables.settings.change(change)),
     ReplaySteps: _Rule(

@@ -6,8 +6,9 @@ account's history and matches no query for transfers. Its code is its kind, and 
 
 1. The note of a transaction follows the legs and has the transaction's id, timestamp and metadata. Its link is the row
    of the first leg, and its account is that leg's debit account.
-2. Any other note has no id. It takes the timestamp of the previous row, and keeps its real time in the details. An
-   imported transfer must be later than every row, so a note with the current time would block importing older ones.
+2. Any other note takes the timestamp of the previous row, and keeps its real time in the details. An imported transfer
+   must be later than every row, so a note with the current time would block importing older ones.
+3. Of those other notes, only that of a ChangeFreeze has an id (`freeze_note_id`). Its link is its own row.
 """
 
 from enum import IntEnum
@@ -18,7 +19,7 @@ from msgspec import Struct
 
 from raftpay.core.ledger.row import LedgerRow
 from raftpay.core.ledger.row_cells import Row
-from raftpay.model.types import Condition, FreezeOnly
+from raftpay.model.types import ChangeFreeze, Condition, FreezeOnly
 
 
 class NoteKind(IntEnum):
@@ -44,13 +45,20 @@ class NoteDetails(Struct, frozen=True, omit_defaults=True):
     # The note of a transaction stores its balance conditions, and the id of the transaction that it reverses, if any.
     conditions: tuple[Condition, ...] = ()
     reverses: str = ""
-    # The direction and the reason, in a FREEZE note.
+    # The account's frozen direction and reason after the change, in a FREEZE note.
     freeze_only: FreezeOnly = ""
     freeze_reason: str = ""
+    # The freeze or unfreeze as it was sent, if it had an id.
+    request: ChangeFreeze | None = None
 
 
 _NO_DETAILS: Final = NoteDetails()
 _decode: Final = msgspec.json.Decoder(NoteDetails).decode
+
+
+def freeze_note_id(account_id: str, freeze_id: str) -> str:
+    """Return the id of the note of a freeze or an unfreeze. No other row has an id with two spaces."""
+    return f"freeze {account_id} {freeze_id}"
 
 
 def note_details(note: LedgerRow | Row) -> NoteDetails:

@@ -61,6 +61,7 @@ from raftpay.model.protocol.requests import ClosedLoss as ClosedLoss
 from raftpay.model.protocol.requests import ClosePeriodRequest as ClosePeriodRequest
 from raftpay.model.protocol.requests import DayOffsetRequest as DayOffsetRequest
 from raftpay.model.protocol.requests import DigestAt as DigestAt
+from raftpay.model.protocol.requests import FreezesRequest as FreezesRequest
 from raftpay.model.protocol.requests import Greeting as Greeting
 from raftpay.model.protocol.requests import HistoryRequest as HistoryRequest
 from raftpay.model.protocol.requests import HoldsRequest as HoldsRequest
@@ -141,6 +142,10 @@ class Operation[RequestType: Request, Reply]:
     def __set_name__(self, table: type, name: str) -> None:
         self.name = name
 
+    def kind_of(self, request: RequestType) -> RetryKind:
+        """Return whether this request can safely be sent again. For `operate`, that depends on its id."""
+        return RetryKind.IDEMPOTENT if isinstance(request, OperateRequest) and request.id else self.kind
+
     @property
     def reads_ledger(self) -> bool:
         """Return whether this is a query on the ledger, for which the caller chooses the read consistency."""
@@ -203,7 +208,7 @@ class Operations:
         OperateRequest,
         WriteReply,
         Role.CONTROLLER,
-        "Freezes an account, unfreezes it, or sets its overdraft limit.",
+        "Freezes an account, unfreezes it, or sets its overdraft limit. Safe to repeat with an `id`.",
         look_at="the account",
     )
     set_unit = Write(NewUnit, WriteReply, Role.CONTROLLER, "Permanently sets a unit's decimals.", look_at=None)
@@ -228,6 +233,12 @@ class Operations:
         list[ResultNumber],
         Role.READER,
         "The result that spent each id (`id_already_failed`); 0 if unknown.",
+    )
+    lookup_freezes = Query(
+        FreezesRequest,
+        list[int | None],
+        Role.CONTROLLER,
+        "The time at which each freeze or unfreeze took effect; null if it has not.",
     )
     audit_subjects = Query(
         LookupRequest,

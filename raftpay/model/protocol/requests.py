@@ -108,10 +108,11 @@ class AccountUpdate(Request, frozen=True):
     metadata: dict[str, str | None]
 
 
-class OperateRequest(Request, frozen=True):
+class OperateRequest(Request, frozen=True, omit_defaults=True):
     """Freezes or unfreezes an account, or sets its overdraft limit. Only the latter uses `overdraft_limit`.
 
-    A freeze can stop `only` one direction, and have a `reason` of up to 140 characters.
+    A freeze or an unfreeze can concern `only` one direction, and with an `id` it is safe to send again. A freeze can
+    have a `reason` of up to 140 characters.
     """
 
     action: OperatorAction
@@ -119,10 +120,7 @@ class OperateRequest(Request, frozen=True):
     overdraft_limit: int = 0
     only: FreezeOnly = ""
     reason: str = ""
-
-    @property
-    def is_plain(self) -> bool:
-        return not (self.only or self.reason)
+    id: str = ""
 
 
 class NewUnit(Request, frozen=True):
@@ -135,6 +133,12 @@ class NewUnit(Request, frozen=True):
 
 class LookupRequest(ReadRequest, frozen=True):
     ids: Annotated[list[str], Meta(max_length=QUERY_LIMIT_MAX)]
+
+
+class FreezesRequest(ReadRequest, frozen=True):
+    """Each of `freezes` is the id of an account, and the id of one of its freezes or unfreezes."""
+
+    freezes: Annotated[list[tuple[str, str]], Meta(max_length=QUERY_LIMIT_MAX)]
 
 
 class LineageRequest(ReadRequest, frozen=True):

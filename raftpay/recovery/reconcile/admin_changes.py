@@ -4,7 +4,9 @@ An *account change* is a freeze, a new overdraft limit or new metadata. An *admi
 trail records, such as a granted token or a closed period. Its event has a sentence in `act`, and its *subject* says
 what it changed (model/audit.py). Both kinds arrive here as `Change` events from a ledger's change feed.
 
-planner.py decides whether to repeat a change: a newer change to the same `Affected` thing in the new ledger wins.
+planner.py decides whether to repeat a change: a newer change to the same `Affected` thing in the new ledger wins. A
+freeze or an unfreeze with an id is a thing of its own, and so never counts as a newer change. The ledger itself gives a
+replayed one its place among them (rules/freezes.py).
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -14,10 +16,20 @@ from typing import Final, NamedTuple
 
 from raftpay.core.ledger.ledger import Ledger
 from raftpay.core.ledger.legacy_audit_text import subject_in_text
-from raftpay.model import Access, Change, FreezeAccount, Operate, OperatorAction, SetSetting, UpdateAccount
+from raftpay.core.ledger.slices import run_slices
+from raftpay.model import (
+    Access,
+    Change,
+    ChangeFreeze,
+    FreezeAccount,
+    Operate,
+    OperatorAction,
+    SetSetting,
+    UpdateAccount,
+)
 from raftpay.model.audit import AuditSubject, SubjectKind, audit_id
 from raftpay.model.days import close_period_setting, day_offset_setting
-from raftpay.model.types import UNIT_SETTINGS
+from raftpay.model.types import FREEZE_REASON_LENGTH_MAX, UNIT_SETTINGS
 
 ACCOUNT_ACTIONS: Final = {
     "account.frozen": OperatorAction.FREEZE,
@@ -28,7 +40,7 @@ ACCOUNT_ACTIONS: Final = {
 _LOOKUP_IDS_MAX: Final = 400
 
 # A request that repeats an account change or an admin action.
-Effect = Operate | FreezeAccount | UpdateAccount | Access | SetSetting
+Effect = Operate | FreezeAccount | ChangeFreeze | UpdateAccount | Access | SetSetting
 # Fetches what audit events have changed, by their ids.
 _SubjectLookup = Callable[[Sequence[str]], list[AuditSubject | None]]
 
@@ -40,6 +52,8 @@ class Affected(NamedTuple):
     kind: str
     # The account id, token name or other name by which --include, --skip and --mistake refer to this thing.
     name: str
+    # `admin_changes_in` sets this for a freeze or an unfreeze that has an id.
+    freeze_id: str = ""
 
 
 def subjects_of(events: Sequence[Change], lookup: _SubjectLookup) -> dict[int, AuditSubject]:
@@ -57,7 +71,7 @@ def admin_changes_in(events: Iterable[Change], lookup: _SubjectLookup) -> Iterat
     while page := list(islice(changes, _LOOKUP_IDS_MAX)):
         subjects = subjects_of(page, lookup)
         for event in page:
-            yield affected_by(event, subjects), event
+            yield affected_by(event, subjects)._replace(freeze_id=event.freeze_id), event
 
 
 def _is_admin_change(event: Change) -> bool:
@@ -86,8 +100,13 @@ def effect_of(event: Change, subjects: dict[int, AuditSubject], old: Ledger) -> 
     if event.metadata is not None:
         # The event has the account's complete metadata. Unlike an ordinary update, a replay removes all other keys.
         return UpdateAccount(event.account_id, dict(event.metadata), event.by)
+    if event.freeze_id:
+        # The event describes the account afterwards. Only its note has the request.
+        (note,) = run_slices(old.queries.freeze_notes([(event.account_id, event.freeze_id)]))
+        assert note is not None, "the event was made from it"
+        return note.request
     if event.freeze_only or event.freeze_reason:
-        return FreezeAccount(event.account_id, event.freeze_only, event.freeze_reason)
+        return FreezeAccount(event.account_id, event.freeze_only, event.freeze_reason[:FREEZE_REASON_LENGTH_MAX])
     if event.account_id:
         # Always force a new overdraft limit. The event does not say whether the original was forced, and the replay
         # must succeed in either case.

@@ -1,8 +1,8 @@
 """Notices what operators decide while `raftpay reconcile --apply` runs, so that a plan overrides nothing newer.
 
 A *decision* is a change to an account or a setting, or a name that another run has skipped with `--remember`. A plan
-knows only the decisions that were made before it. For example, the plan repeats a lost unfreeze of an account, and an
-operator freezes that account while the plan is being sent. Replaying the unfreeze would undo the newer freeze.
+knows only the decisions that were made before it. For example, the plan repeats a lost raise of an overdraft limit, and
+an operator lowers that limit while the plan is being sent. Replaying the raise would undo the newer change.
 
 So replay.py asks here before each batch, and plans again if the batch is outdated. A change counts only if the batch
 changes the same thing. Otherwise an application that keeps updating its accounts would hold up the replay for ever.

@@ -6,7 +6,8 @@ and finally to confirm that nothing is left.
 
 1. The ids that the old ledger refused are used up first. Otherwise a retry of a refused payment could now succeed.
 2. Everything else comes in its original order, in whole chains and transactions.
-3. A freeze, limit or grant from the old ledger never overrides a later one in the new ledger.
+3. A limit or grant from the old ledger never overrides a later one in the new ledger. For a freeze, the ledger sees to
+   that.
 4. A transfer keeps its value date, unless that day is closed now. A period is closed again only if its totals match.
 5. A capture whose hold has ended comes back as a plain transfer, unless another payment may have replaced it.
 6. A request that does not come back is listed with the reason, even if it would change nothing now.
@@ -318,6 +319,8 @@ class _Planner(LedgerComparison):
         affected = affected_by(event, subjects)
         times = self._new_change_times.get(affected, set())
         is_back = event.time in times
+        if event.freeze_id:
+            is_back |= affected._replace(freeze_id=event.freeze_id) in self._new_change_times
         is_from_upgrade = not event.by and now is not None and _is_in_force(event, now)
         if is_back or is_from_upgrade:
             return

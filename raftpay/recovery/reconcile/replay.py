@@ -20,7 +20,16 @@ import msgspec
 
 from raftpay.core.ledger.rules.replays import AHEAD, MALFORMED, STALE
 from raftpay.errors import OutcomeUnknown
-from raftpay.model import Access, AuditEvent, CreateAccounts, FreezeAccount, Operate, SetSetting, UpdateAccount
+from raftpay.model import (
+    Access,
+    AuditEvent,
+    ChangeFreeze,
+    CreateAccounts,
+    FreezeAccount,
+    Operate,
+    SetSetting,
+    UpdateAccount,
+)
 from raftpay.model.results import (
     AccessResult,
     CreateAccountResult,
@@ -46,6 +55,7 @@ _RESULTS: Final[dict[type, type[Result]]] = {
     CreateAccounts: CreateAccountResult,
     Operate: OperatorResult,
     FreezeAccount: OperatorResult,
+    ChangeFreeze: OperatorResult,
     UpdateAccount: OperatorResult,
     Access: AccessResult,
     SetSetting: SettingResult,

@@ -24,7 +24,7 @@ from raftpay.server.queries import query_replies
 from raftpay.server.queries.change_feed import changes_after, pre_encode
 from raftpay.server.queries.lineage import anonymous, describe_lineage, limited_to
 from raftpay.server.queries.query_replies import LookupReply
-from raftpay.server.writes.account_scope import AccountsUsed, is_visible_to
+from raftpay.server.writes.account_scope import AccountsUsed, is_visible_to, without_freeze_details
 from raftpay.support.wire.rpc import MESSAGE_BYTES_MAX
 
 
@@ -41,6 +41,7 @@ class QueryContext(Struct, frozen=True):
     reply_bytes_max: int = MESSAGE_BYTES_MAX
     # False for a monitor or an admin, who may not read payments.
     is_reader: bool = True
+    sees_freeze_details: bool = True
 
 
 # A query function returns the reply, or a generator that computes the reply in short steps. It must have no side
@@ -62,7 +63,22 @@ class LedgerQuery(NamedTuple):
 
 def changes_page(ledger: Ledger, context: QueryContext, request: protocol.ChangesRequest) -> Slices[ChangePage]:
     page = yield from changes_after(ledger, request, context.epoch, context.founding_id, context.prefix)
-    return (yield from pre_encode(page))
+    return (yield from pre_encode(replace(page, items=_as_seen(page.items, context))))
+
+
+def _as_seen[Record](records: list[Record], context: QueryContext) -> list[Record]:
+    """Return these accounts or events as the caller may see them."""
+    return records if context.sees_freeze_details else list(map(without_freeze_details, records))
+
+
+def _accounts(ledger: Ledger, context: QueryContext, request: protocol.LookupRequest) -> Slices[object]:
+    return _as_seen((yield from _lookup(ledger, context, request).accounts()), context)
+
+
+def _account_page(ledger: Ledger, context: QueryContext, request: protocol.AccountsRequest) -> Slices[object]:
+    # With `is_limited`, the cursor of a search by reference or metadata points only at a matching account.
+    page = yield from ledger.queries.list_accounts(request.query, is_limited=bool(context.prefix))
+    return replace(page, items=_as_seen(page.items, context))
 
 
 def _losses(ledger: Ledger, context: QueryContext, _: object) -> list[protocol.LossInfo]:
@@ -96,6 +112,11 @@ def _transfers(ledger: Ledger, context: QueryContext, request: protocol.LookupRe
     return _lookup(ledger, context, request).transfers()
 
 
+def _freeze_times(ledger: Ledger, _: QueryContext, request: protocol.FreezesRequest) -> Slices[list[int | None]]:
+    notes = yield from ledger.queries.freeze_notes(request.freezes)
+    return [None if note is None else note.time for note in notes]
+
+
 def _balance_with_currency(ledger: Ledger, context: QueryContext, request: protocol.BalanceAt) -> Slices[object]:
     balance = yield from ledger.queries.balance_at(request.account_id, request.time)
     return None if balance is None else (balance, ledger.queries.currency_of(request.account_id))
@@ -120,9 +141,7 @@ _QUERIED_ACCOUNT = _accounts_in("query.account_id")
 
 QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any because they vary by operation.
     Operations.units: LedgerQuery(lambda ledger, *_: units_in(ledger.settings), NO_ACCOUNT),
-    Operations.lookup_accounts: LedgerQuery(
-        lambda *args: _lookup(*args).accounts(), lambda request: request.ids, lambda request: len(request.ids)
-    ),
+    Operations.lookup_accounts: LedgerQuery(_accounts, lambda request: request.ids, lambda request: len(request.ids)),
     Operations.lookup_transfers: LedgerQuery(_transfers, NO_ACCOUNT, lambda request: len(request.ids)),
     Operations.lookup_transactions: LedgerQuery(lambda *args: _lookup(*args).transactions(), NO_ACCOUNT),
     # Only a limited caller's name is passed. It then sees only the refusals of callers with the same prefix.
@@ -132,6 +151,11 @@ QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any 
         ),
         NO_ACCOUNT,
         lambda request: len(request.ids),
+    ),
+    Operations.lookup_freezes: LedgerQuery(
+        _freeze_times,
+        lambda request: (account_id for account_id, _ in request.freezes),
+        lambda request: len(request.freezes),
     ),
     Operations.audit_subjects: LedgerQuery(
         lambda ledger, context, params: ledger.queries.audit_subjects(params.ids, context.prefix),
@@ -158,11 +182,7 @@ QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any 
         lambda ledger, context, params: ledger.queries.open_holds(params.query, context.prefix),
         lambda params: filter(None, [params.query.account_id]),
     ),
-    # With `is_limited`, the cursor of a search by reference or metadata points only at a matching account.
-    Operations.list_accounts: LedgerQuery(
-        lambda ledger, context, params: ledger.queries.list_accounts(params.query, is_limited=bool(context.prefix)),
-        _accounts_in("query.prefix"),
-    ),
+    Operations.list_accounts: LedgerQuery(_account_page, _accounts_in("query.prefix")),
     Operations.trial_balance: LedgerQuery(_trial_balance, ALL_ACCOUNTS),
     # These two take the lineage, so that they can refuse a position that was given out before a loss of data.
     Operations.balances: LedgerQuery(

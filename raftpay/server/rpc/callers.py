@@ -38,6 +38,11 @@ class Caller:
     accounts: str = ""
 
     @property
+    def sees_freeze_details(self) -> bool:
+        """Return whether the caller may learn why an account is frozen (account_scope.py, rule 6)."""
+        return not self.accounts or Operations.operate in self.operations
+
+    @property
     def recorded_name(self) -> str:
         """Return the name under which the ledger records this caller's writes."""
         return LOCAL_CALLER if self is LOCAL else self.name

@@ -42,8 +42,9 @@ from raftpay.model.types import CALLERS_VERSION
 from raftpay.server.load.query_scheduler import LIGHT_ROWS_MAX, PendingQuery
 from raftpay.server.queries.query_replies import period_lock
 from raftpay.server.queries.reads import LinearizableReads
+from raftpay.server.rpc.callers import Caller
 from raftpay.server.rpc.calls import UNKNOWN, Call, CallProxy
-from raftpay.server.writes.account_scope import is_visible_to
+from raftpay.server.writes.account_scope import is_visible_to, without_freeze_details
 from raftpay.server.writes.reply_kinds import ActionReply, AppliedTransactions, BatchReply, TransactionsReply
 from raftpay.server.writes.requests import CheckedRequest
 
@@ -147,13 +148,14 @@ class RecordReturningCall(CallProxy):
     def expect(
         self,
         request: CheckedRequest | OperateRequest | AccountUpdate | ClosePeriodRequest,
-        prefix: str,
+        caller: Caller,
         ledger: Ledger,
         reads: LinearizableReads,
     ) -> None:
-        """Remember the request, and the `prefix` of the accounts that its caller may see."""
+        """Remember the request, and what its `caller` may see with the rights that it has now."""
         self._request = request
-        self._prefix = prefix
+        self._prefix = caller.accounts
+        self._sees_freeze_details = caller.sees_freeze_details
         self._ledger = ledger
         self._reads = reads
         # Note whether the ledger records callers' names. Read this before the write, as an upgrade could follow it.
@@ -236,6 +238,8 @@ class RecordReturningCall(CallProxy):
             yield
             details = yield from self._ledger.queries.account_details([id_])
             (record,) = self._ledger.queries.lookup_accounts([id_], details)
+            if not self._sees_freeze_details:
+                record = without_freeze_details(record)
             # Omit accounts that the caller can create but not read, such as the internal ones of `raftpay pay`.
             echoes.append(self._count_record(record) if record and is_shown(id_, self._prefix) else None)
         return echoes

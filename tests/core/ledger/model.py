@@ -22,6 +22,7 @@ from raftpay.model import (
     Account,
     AccountFlag,
     AuditEvent,
+    ChangeFreeze,
     Command,
     CreateAccounts,
     CreateTransactions,
@@ -177,7 +178,9 @@ class LedgerModel:
         for request in command.requests:
             self.caller = request.by if self.version >= 4 else ""
             names = self._request(request, now)
-            answers.append((now, names))
+            is_freeze_retry = isinstance(request, AuditEvent) and names == ["exists"]
+            first = self.state.freeze_ids[request.change.account_id, request.change.id] if is_freeze_retry else None
+            answers.append((first[1] if first else now, names))
             now += len(names)
         self.time = max(command.time, now - 1)
         return answers
@@ -187,7 +190,7 @@ class LedgerModel:
             return [self._operate(request)]
         if isinstance(request, UpdateAccount):
             return [self._update(request)]
-        if isinstance(request, AuditEvent) and isinstance(request.change, FreezeAccount):
+        if isinstance(request, AuditEvent) and isinstance(request.change, FreezeAccount | ChangeFreeze):
             return [self._freeze(request, now)]
         if isinstance(request, AuditEvent):
             return [self._grant(request, now) if isinstance(request.change, Access) else self._set_period(request, now)]
@@ -222,10 +225,31 @@ class LedgerModel:
         return self._record(request, now)
 
     def _freeze(self, request: AuditEvent, now: int) -> str:
-        if request.change.account_id not in self.state.accounts:
+        change = request.change
+        if change.account_id not in self.state.accounts:
             return "account_not_found"
-        self.state.frozen[request.change.account_id] = request.change.only, request.change.reason
+        if isinstance(change, ChangeFreeze):
+            if first := self.state.freeze_ids.get((change.account_id, change.id)):
+                return "exists" if first[0] == change else "exists_with_different_fields"
+            self.state.freeze_ids[change.account_id, change.id] = change, now
+        self._change_freeze(change.account_id, change.only, change.reason, getattr(change, "is_freeze", True))
         return self._record(request, now)
+
+    def _change_freeze(self, account_id: str, only: str, reason: str, is_freeze: bool) -> None:
+        state, named = self.state, [only] if only else ["debits", "credits"]
+        freezes = state.freezes.get(account_id, []) if self.version >= 8 or not is_freeze else []
+        if is_freeze:
+            freezes = [*freezes, *((direction, reason) for direction in named)]
+        else:
+            freezes = [(direction, why) for direction, why in freezes if direction not in named]
+        state.freezes[account_id] = freezes
+        state.frozen.pop(account_id, None)
+        if directions := {direction for direction, _ in freezes}:
+            newest_first = dict.fromkeys(why for _, why in reversed(freezes) if why)
+            state.frozen[account_id] = (
+                "" if len(directions) == 2 else directions.pop(),
+                "; ".join(reversed(newest_first)),
+            )
 
     def _set_period(self, request: AuditEvent, now: int) -> str:
         name, number = request.change.key.removeprefix("period/"), int(request.change.value)
@@ -309,10 +333,8 @@ class LedgerModel:
             if is_below and request.action == OperatorAction.SET_OVERDRAFT_LIMIT:
                 return "overdraft_limit_below_use"
             state.limits[account.id] = request.overdraft_limit
-        elif request.action == OperatorAction.FREEZE:
-            state.frozen[account.id] = "", ""
         else:
-            state.frozen.pop(account.id, None)
+            self._change_freeze(account.id, "", "", request.action == OperatorAction.FREEZE)
         return "done"
 
     def _batch(self, request: CreateAccounts | CreateTransfers, time: int) -> list[str]:
@@ -609,6 +631,8 @@ class LedgerModel:
         only, _ = self.state.frozen[account_id]
         if not only:
             return True
+        if t.flags & POST and self.version >= 8 and self._prefix(self.caller) and self._owns(account_id):
+            return only == direction == "debits"
         return not t.flags & POST and (only == direction or bool(t.flags & closing_flag))
 
     def _room_fault(self, t: Transfer, time: int) -> str:

@@ -69,6 +69,10 @@ class ModelState:
     access: dict[str, Access] = field(default_factory=dict)
     # The direction and the reason of each present freeze.
     frozen: dict[str, tuple[str, str]] = field(default_factory=dict)
+    freezes: dict[str, list[tuple[str, str]]] = field(
+        default_factory=dict
+    )  # account → directions and reasons, in order
+    freeze_ids: dict[tuple[str, str], tuple[object, int]] = field(default_factory=dict)  # → the request and its time
     limits: dict[str, int] = field(default_factory=dict)  # as the operator set them
     history: list[tuple[str, BalanceRecord]] = field(default_factory=list)  # account → its balances since then
     last_expiry_at: int = 0

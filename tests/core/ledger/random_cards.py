@@ -9,6 +9,7 @@ from raftpay.model import (
     AMOUNT_MAX,
     Account,
     AuditEvent,
+    ChangeFreeze,
     Command,
     CreateAccounts,
     CreateTransfers,
@@ -135,3 +136,16 @@ class FreezeMaker(CardMaker):
             return Operate(dice.choice((OperatorAction.FREEZE, OperatorAction.UNFREEZE)), name)
         only = dice.choice(("debits", "debits", "credits", "credits", ""))
         return AuditEvent("ann", f"freeze {name}", FreezeAccount(name, only, dice.choice(("", "fraud", 'Prüfung "7"'))))
+
+
+class FreezeIdMaker(FreezeMaker):
+    """Also freezes and unfreezes with ids, of which there are few enough for retries."""
+
+    def request(self, dice: Random) -> Request:
+        if is_lucky(dice, 70):
+            return super().request(dice)
+        name, only = dice.choice(("a", "a", "b", "poor", "nobody")), dice.choice(("debits", "credits", ""))
+        is_freeze = is_lucky(dice, 45)
+        reason = dice.choice(("", "fraud", "court")) if is_freeze else ""
+        change = ChangeFreeze(name, f"{only}{is_freeze}{dice.randrange(3)}", is_freeze, only, reason)
+        return AuditEvent("ann", f"{'freeze' if is_freeze else 'unfreeze'} {name}", change)

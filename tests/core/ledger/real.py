@@ -15,6 +15,7 @@ from raftpay.model import (
     AccountsQuery,
     AuditEvent,
     BalanceRecord,
+    ChangeFreeze,
     Command,
     CreateAccountResult,
     CreateAccounts,
@@ -45,7 +46,7 @@ USUAL_SIZES = WindowSizes()
 
 
 def results_of(request: Any) -> Any:
-    if isinstance(getattr(request, "change", None), FreezeAccount):
+    if isinstance(getattr(request, "change", None), FreezeAccount | ChangeFreeze):
         return OperatorResult
     return SettingResult if isinstance(getattr(request, "change", None), SetSetting) else RESULTS[type(request)]
 

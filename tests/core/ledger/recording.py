@@ -26,18 +26,19 @@ from raftpay.model import (
     TransferQuery,
     types,
 )
-from tests.core.ledger.random_cards import CardMaker, DisputeMaker, FreezeMaker
+from tests.core.ledger.random_cards import CardMaker, DisputeMaker, FreezeIdMaker, FreezeMaker
 from tests.core.ledger.random_commands import CommandMaker
 from tests.core.ledger.real import RealState
 
 FOLDER = Path(__file__).parent / "recorded"
 SEEDS_WITH_SETTINGS = (40, 41)
-SEEDS_WITH_REPLAYS = (*range(42, 48), 306, 307)
+SEEDS_WITH_REPLAYS = (*range(42, 48), 306, 307, 404, 405)
 SEEDS_WITH_CARDS = range(45, 58)
 SEEDS_WITH_DISPUTES = range(200, 206)
 SEEDS_WITH_FREEZES = range(300, 308)
+SEEDS_WITH_FREEZE_IDS = range(400, 406)
 # The last ones have results that are rare.
-SEEDS = (*range(58), *SEEDS_WITH_DISPUTES, *SEEDS_WITH_FREEZES, 61, 152)
+SEEDS = (*range(58), *SEEDS_WITH_DISPUTES, *SEEDS_WITH_FREEZES, *SEEDS_WITH_FREEZE_IDS, 61, 152)
 SEEDS_WITH_ACTIONS = 10
 COMMANDS = 50
 SIZES = (3, 7)
@@ -76,6 +77,7 @@ def _made(ledger: Ledger, seed: int) -> Iterator[bytes]:
     """Random commands that aim at what is in the ledger when they are asked for."""
     kind = DisputeMaker if seed in SEEDS_WITH_DISPUTES else CardMaker if seed in SEEDS_WITH_CARDS else CommandMaker
     kind = FreezeMaker if seed in SEEDS_WITH_FREEZES else kind
+    kind = FreezeIdMaker if seed in SEEDS_WITH_FREEZE_IDS else kind
     dice, maker, state = Random(seed), kind(has_long_batches=True), RealState(ledger, page_limit=100)
     command = maker.first_command()
     for _ in range(COMMANDS):

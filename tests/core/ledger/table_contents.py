@@ -20,7 +20,7 @@ WITHOUT_MEANING = {
 }
 # The endings of a block follow from its rows.
 ELSEWHERE = {"details", "first_limits", "changed_metadata", "blocks", "open", "retained", "endings_known"}
-ELSEWHERE |= {"reversals_known", "empty_holds", "on_metadata", "freeze_reasons"}
+ELSEWHERE |= {"reversals_known", "empty_holds", "on_metadata", "freeze_reasons", "freezes"}
 # These exist only to reach other fields quickly, and cannot be seen once they are compiled.
 ELSEWHERE |= {"open_cells", "oldest_row"}
 # A compiled class shows its properties as it shows its fields.
@@ -45,6 +45,7 @@ def contents(state: LedgerTables) -> dict[str, Any]:
     cells["details"] = plain([*accounts.details.between(0, count)])
     cells["sparse"] = [list(column.items(0, count)) for column in (accounts.first_limits, accounts.changed_metadata)]
     cells["freeze_reasons"] = [pair for pair in accounts.freeze_reasons.items(0, count) if pair[1]]
+    cells["freezes"] = list(accounts.freezes.items(0, count))
     cells["accounts.rows"] = len(accounts.rows), [accounts.rows[id_] for id_ in accounts.ids]
     for name, table in tables.items():
         for column in fields_of(table):

@@ -9,7 +9,8 @@ step    `account ID [CURRENCY] [FLAG…] [code= ref= limit= at= flags=]`; the cu
         `transfer ID DEBIT -> CREDIT AMOUNT [FLAG…] [code= ref= currency= target= timeout= at= flags=]`
         `post ID of TARGET [AMOUNT] […]`, `void …`, `adjust …`, `reverse …`: AMOUNT, debit=, credit= may be empty.
         `meta=KEY:VALUE,…` is metadata; `update ID meta=…` removes a key that has no colon.
-        `freeze ID [only= reason=]`, `unfreeze ID`, `limit ID AMOUNT [FORCED]`; `sweep`: a command without requests.
+        `freeze ID [only= reason= id=]`, `unfreeze ID [only= id=]`, `limit ID AMOUNT [FORCED]`.
+        `sweep`: a command without requests.
         `{1..9}` repeats a step in one batch; `x*64` is a character so many times, `<7f>` one by number, MAX 2^63-1.
         Queries: `balances of ID [at TIME]`, `see account ID`, `see transfer ID`, `transfers of ID [query]`,
         `history of ID [query]`, `transfers [query]`, `accounts [query]`, `trial CURRENCY`, `next expiry`, `counts`.
@@ -31,6 +32,7 @@ from raftpay.model import (
     AccountsQuery,
     AuditEvent,
     BalanceRecord,
+    ChangeFreeze,
     Command,
     CreateAccounts,
     CreateTransfers,
@@ -200,6 +202,8 @@ def read_options(words: tuple[str, ...]) -> dict[str, Any]:
 def read_item(row: Row) -> Account | Transfer | Operate | UpdateAccount | AuditEvent:
     verb, item_id, *rest = row.words
     item_id = read_text(item_id)
+    if verb in ACTIONS and "id" in (fields := read_options(tuple(rest))):
+        return AuditEvent("ann", " ".join(row.words), ChangeFreeze(item_id, is_freeze=verb == "freeze", **fields))
     if verb == "freeze" and rest:
         freeze = FreezeAccount(item_id, **{"only": "", "reason": "", **read_options(tuple(rest))})
         return AuditEvent("ann", " ".join(row.words), freeze)

@@ -18,7 +18,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 from raftpay.core.ledger.snapshot.window import WindowSizes
 from raftpay.model import Command, CreateAccountResult, CreateTransferResult, OperatorResult, Request
 from raftpay.model.types import COMMAND_VERSION
-from tests.core.ledger.random_cards import CardMaker, DisputeMaker, FreezeMaker
+from tests.core.ledger.random_cards import CardMaker, DisputeMaker, FreezeIdMaker
 from tests.core.ledger.random_commands import CommandMaker
 from tests.core.ledger.side_by_side import SideBySide
 
@@ -134,7 +134,7 @@ def counts_of_run(seed: int) -> Counter[str]:
     if kind is CardMaker and seed % 8 == 2:
         kind = DisputeMaker
     if kind is CardMaker and seed % 8 == 5:
-        kind = FreezeMaker
+        kind = FreezeIdMaker
     dice, maker = Random(seed), kind(has_long_batches=True, is_recent=seed % 4 != 3)
     sizes = WindowSizes(*dice.choice(SIZES), dice.choice(FIRST_NUMBERS))
     # What an old log holds is replayed under the rules of its time.

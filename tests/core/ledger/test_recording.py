@@ -51,7 +51,7 @@ def test_the_record_has_every_kind_of_result(version: int) -> None:
         for request, (_, results) in zip(command.requests, step.results, strict=True):
             found.update(results if isinstance(request, CreateTransfers | CreateTransactions) else ())
 
-    lasts = {4: CreateTransferResult.CONDITION_NOT_MET, **dict.fromkeys((5, 6, 7), max(CreateTransferResult))}
+    lasts = {4: CreateTransferResult.CONDITION_NOT_MET, **dict.fromkeys((5, 6, 7, 8), max(CreateTransferResult))}
     last = lasts.get(version, CreateTransferResult.EXCEEDS_DEBITS)
     assert found == set(range(last + 1))
 

@@ -211,7 +211,7 @@ def test_an_image_of_another_version_is_named() -> None:
     head = bytearray(chunks[0])
     head[5] = 1
 
-    with pytest.raises(LedgerSnapshotVersionError, match="version 1, this release knows 2 to 8"):
+    with pytest.raises(LedgerSnapshotVersionError, match="version 1, this release knows 2 to 9"):
         Ledger().load([bytes(head), *chunks[1:]])()
 
 

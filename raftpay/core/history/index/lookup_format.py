@@ -281,7 +281,7 @@ def without_notes(moves: AccountMoves, flags: Numbers) -> AccountMoves:
 
 
 def _have_ids(numbers: dict[str, Numbers]) -> Numbers:
-    """Return for each row whether it has an id. Expiries and the notes of changes to accounts have none."""
+    """Return for each row whether it has an id. Expiries and notes without a link have none."""
     has_id: Numbers = (numbers["flags"] != EXPIRY) & ((numbers["flags"] != NOTE) | (numbers["link"] != NO_LINK))
     return has_id
 

@@ -435,7 +435,7 @@ class ColumnarLookup(LookupFile):
         return self._id(place, self.record(place))
 
     def _id(self, place: int, record: bytes) -> str:
-        # An expiry and a change to an account have no id. Their zeros are not the all-zero UUID.
+        # An expiry and a note without a link have no id. Their zeros are not the all-zero UUID.
         flags = self.number("flags", record)
         if flags == EXPIRY or (flags == NOTE and self.number("link", record) == NO_LINK):
             return ""

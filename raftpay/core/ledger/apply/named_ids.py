@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 from raftpay.core.ledger.apply.readers import IdReader
 from raftpay.core.ledger.items import DecodedCommand, Item, TransactionItem, TransferCommand
+from raftpay.core.ledger.notes import freeze_note_id
 from raftpay.core.ledger.query.history import NamedIds
 from raftpay.core.ledger.row_cells import Row
 from raftpay.core.ledger.tables.ledger_tables import LedgerTables
@@ -16,6 +17,7 @@ from raftpay.model.flags import NOTE, REVERSAL
 from raftpay.model.types import (
     LEGS_MAX,
     AuditEvent,
+    ChangeFreeze,
     Command,
     CreateTransactions,
     CreateTransfers,
@@ -55,6 +57,8 @@ class IdLister:
                     self._add_command(DecodedCommand(request), spares_targets=True, spares_transactions=False)
                 elif isinstance(request, ReplaySteps):
                     self._add_steps(request.steps)
+                elif isinstance(request, AuditEvent):
+                    self._add_freeze(request)
         return NamedIds(self._ids, self._target_ids, self._refunded_ids, self._reversed_ids)
 
     def is_target_in_memory(self, target_id: str) -> bool:
@@ -88,6 +92,11 @@ class IdLister:
                 self._add(request.id)
             elif isinstance(request, AuditEvent):
                 self._add(audit_id(step.time))
+                self._add_freeze(request)
+
+    def _add_freeze(self, event: AuditEvent) -> None:
+        if isinstance(event.change, ChangeFreeze):
+            self._add(freeze_note_id(event.change.account_id, event.change.id))
 
     def _add_command(self, command: TransferCommand, spares_targets: bool, spares_transactions: bool) -> None:
         self._ids.reserve(command.count, command.id_bytes)

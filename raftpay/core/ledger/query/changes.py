@@ -553,9 +553,8 @@ class _Page:
                 self.size += len(hold.metadata)
             elif row.flags != NOTE:
                 event = self._audit_change(row, move) if row.debit == audit_account else move
-            elif not row.id:  # A note without an id records an account change.
+            elif row.code != NoteKind.TRANSACTION:
                 event = self._account_change(row, move)
-            # Any other note ends a transaction.
             elif row.first_leg_row() < self.at.row:
                 event = yield from self._transaction_with_earlier_legs(row, move)
             else:
@@ -677,6 +676,7 @@ class _Page:
             metadata=decode_metadata(note.metadata) if note.code == NoteKind.METADATA else None,
             freeze_only=details.freeze_only,
             freeze_reason=details.freeze_reason,
+            freeze_id="" if details.request is None else details.request.id,
         )
 
     def _audit_change(self, row: LedgerRow, move: Change) -> Change | None:

@@ -15,7 +15,7 @@ from typing import Final, get_args
 
 from msgspec.structs import replace
 
-from raftpay.core.ledger.notes import note_details
+from raftpay.core.ledger.notes import NoteDetails, NoteKind, freeze_note_id, note_details
 from raftpay.core.ledger.query.account_listing import AccountLister
 from raftpay.core.ledger.query.account_walk import account_rows
 from raftpay.core.ledger.query.activity import activity_lines, has_lines, states_among
@@ -288,9 +288,12 @@ class Queries:
         found = dict[str, Answer]()
         # For each transaction, the row numbers of its first leg and of the NOTE row that follows its legs.
         spans = list[tuple[int, int]]()
-        yield from self._history.visit(
-            ids, lambda row: spans.append((row.first_leg_row(), row.row)) if row.flags == NOTE else None
-        )
+
+        def take(row: LedgerRow) -> None:
+            if row.flags == NOTE and row.code == NoteKind.TRANSACTION:
+                spans.append((row.first_leg_row(), row.row))
+
+        yield from self._history.visit(ids, take)
         for first, last in spans:
             yield
             *legs, note = yield from self._history.balanced_rows(first, last + 1)
@@ -319,6 +322,13 @@ class Queries:
                 found[row.id] = try_stored_subject(row.metadata)
 
         yield from self._history.visit(ids, take)
+        return list(map(found.get, ids))
+
+    def freeze_notes(self, freezes: Sequence[tuple[str, str]]) -> Slices[list[NoteDetails | None]]:
+        """Return the note of each freeze or unfreeze, given as an account's id and its own, or None if it has none."""
+        ids = [freeze_note_id(account_id, freeze_id) for account_id, freeze_id in freezes]
+        found = dict[str, NoteDetails]()
+        yield from self._history.visit(ids, lambda row: found.update({row.id: note_details(row)}))
         return list(map(found.get, ids))
 
     def lookup_refusals(self, ids: Sequence[str], caller: str | None = None) -> Slices[list[int]]:

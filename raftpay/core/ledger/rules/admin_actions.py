@@ -1,5 +1,5 @@
-"""The rules for admin actions: freezing an account, setting its limit or metadata, and changing access or settings.
-This module also writes the audit log. ledger.py calls it.
+"""The rules for admin actions: setting an account's limit or metadata, and changing access or settings. freezes.py has
+those for freezes. This module also writes the audit log. ledger.py calls it.
 
 Since command version 4, each change to an account adds a *note*, a row that records it (notes.py). `number` is
 an account's index in the table of accounts, whose column `guards` has each account's state and limit flags as bits.
@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from raftpay.core.ledger.items import Item
 from raftpay.core.ledger.notes import NoteDetails, NoteKind
+from raftpay.core.ledger.rules.freezes import change_freeze, change_freeze_without_id
 from raftpay.core.ledger.tables.accounts import Accounts
 from raftpay.core.ledger.tables.ledger_tables import LedgerTables
 from raftpay.model.audit import audit_id, subject_metadata, subject_of
@@ -29,11 +30,11 @@ from raftpay.model.types import (
     AUDIT_ACCOUNT,
     AUDIT_SUBJECTS_VERSION,
     BACKDATE_RIGHT_VERSION,
-    FREEZE_VERSION,
     TOKEN_EXPIRY_VERSION,
     Access,
     Account,
     AuditEvent,
+    ChangeFreeze,
     FreezeAccount,
     Operate,
     OperatorAction,
@@ -45,45 +46,34 @@ from raftpay.model.types import (
 _AUDIT_CREDIT_ACCOUNT: Final = "raftpay people"
 
 
-def operate(tables: LedgerTables, request: Operate, time: int) -> OperatorResult:
-    """Freeze or unfreeze an account or set its limit, or return why not. A freeze replaces any earlier one."""
-    accounts = tables.accounts
-    number = accounts.rows.get(request.account_id)
-    if number is None:
-        return OperatorResult.ACCOUNT_NOT_FOUND
-    details = NoteDetails(time=time)
-    if request.action == OperatorAction.FREEZE:
-        accounts.freeze(number)
-        note_kind = NoteKind.FREEZE
-    elif request.action == OperatorAction.UNFREEZE:
-        accounts.unfreeze(number)
-        note_kind = NoteKind.UNFREEZE
-    else:
-        is_forced = request.action == OperatorAction.FORCE_OVERDRAFT_LIMIT
-        assert is_forced or request.action == OperatorAction.SET_OVERDRAFT_LIMIT
-        result = _set_overdraft_limit(accounts, number, request.overdraft_limit, is_forced=is_forced)
-        if result is not OperatorResult.DONE:
-            return result
-        if is_forced:
-            tables.use_cards()  # This prevents a downgrade to a version without forced limits.
-        note_kind = NoteKind.OVERDRAFT_LIMIT
-        details = NoteDetails(time=time, overdraft_limit=request.overdraft_limit)
-    if tables.has_reached_version_4:
-        tables.add_note(note_kind, number, details)
-    return OperatorResult.DONE
-
-
-def _freeze(tables: LedgerTables, request: FreezeAccount, time: int) -> OperatorResult:
-    """Freeze an account with a direction or a reason, in place of any earlier freeze, or return why not."""
-    # Even a refused request is in the log, which older releases then cannot apply.
-    tables.require_version(FREEZE_VERSION)
+def operate(tables: LedgerTables, request: Operate, time: int, version: int) -> OperatorResult:
+    """Set an account's limit, or freeze or unfreeze it, or return why not."""
+    if request.action in (OperatorAction.FREEZE, OperatorAction.UNFREEZE):
+        return change_freeze_without_id(tables, request, time, version)
     number = tables.accounts.rows.get(request.account_id)
     if number is None:
         return OperatorResult.ACCOUNT_NOT_FOUND
-    tables.accounts.freeze(number, request.only, request.reason)
-    details = NoteDetails(time=time, freeze_only=request.only, freeze_reason=request.reason)
-    tables.add_note(NoteKind.FREEZE, number, details)
+    is_forced = request.action == OperatorAction.FORCE_OVERDRAFT_LIMIT
+    assert is_forced or request.action == OperatorAction.SET_OVERDRAFT_LIMIT
+    result = _set_overdraft_limit(tables.accounts, number, request.overdraft_limit, is_forced=is_forced)
+    if result is not OperatorResult.DONE:
+        return result
+    if is_forced:
+        tables.use_cards()  # This prevents a downgrade to a version without forced limits.
+    if tables.has_reached_version_4:
+        details = NoteDetails(time=time, overdraft_limit=request.overdraft_limit)
+        tables.add_note(NoteKind.OVERDRAFT_LIMIT, number, details)
     return OperatorResult.DONE
+
+
+def _change_account(
+    tables: LedgerTables, change: Operate | FreezeAccount | ChangeFreeze, time: int, version: int
+) -> OperatorResult:
+    if isinstance(change, ChangeFreeze):
+        return change_freeze(tables, change, time)
+    if isinstance(change, FreezeAccount):
+        return change_freeze_without_id(tables, change, time, version)
+    return operate(tables, change, time, version)
 
 
 def _set_overdraft_limit(accounts: Accounts, number: int, limit: int, *, is_forced: bool) -> OperatorResult:
@@ -160,7 +150,7 @@ def apply_audit_event(tables: LedgerTables, request: AuditEvent, time: int, vers
         if result is not SettingResult.DONE:
             return result
     elif change is not None:
-        result = operate(tables, change, time) if isinstance(change, Operate) else _freeze(tables, change, time)
+        result = _change_account(tables, change, time, version)
         if result is not OperatorResult.DONE:
             return result
     # DONE has the number 0 in all three kinds of result, so the one below serves for every kind of change.

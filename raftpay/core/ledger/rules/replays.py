@@ -10,9 +10,10 @@ with these exceptions:
    becomes a transfer of amount 0. Like the post, that plain transfer passes a freeze of one direction.
 4. An imported item keeps its timestamp if nothing later is in the ledger. Otherwise it gets the current time, like all
    other items.
-5. An account change or an audit event keeps its original time, so that a later plan can tell that it was replayed.
-6. A replay does nothing if another replay has taken effect since it was planned. Account changes have no ids, so they
-   could otherwise be applied twice.
+5. An account change or an audit event keeps its original time, so that a later plan can tell that it was replayed. A
+   freeze or an unfreeze changes only the directions whose last change is older than that time (freezes.py).
+6. A replay does nothing if another replay has taken effect since it was planned. Changes of limits and metadata have no
+   ids, so they could otherwise be applied twice.
 7. A transfer without a value date gets the day of its original booking as its value date, unless that day is today.
 8. A value date in a period that has since been closed is dropped, so the transfer counts today. Since version 6, a
    reversal also loses its value date if its target now counts on a later day, and so do the other legs of its
@@ -30,6 +31,7 @@ from raftpay.core.ledger.row_cells import Row
 from raftpay.core.ledger.rules.accounts import AccountOpener
 from raftpay.core.ledger.rules.admin_actions import apply_audit_event, operate, record_audit_event, update_account
 from raftpay.core.ledger.rules.batches import ItemCreator
+from raftpay.core.ledger.rules.freezes import change_freeze
 from raftpay.core.ledger.rules.transactions import TransactionCreator
 from raftpay.core.ledger.rules.transfers import TransferCreator
 from raftpay.core.ledger.tables.ledger_tables import LedgerTables
@@ -49,7 +51,7 @@ from raftpay.model.flags import (
     REVERSAL,
     VOID,
 )
-from raftpay.model.results import CREATED, CreateTransferResult, Result
+from raftpay.model.results import CREATED, CreateTransferResult, OperatorResult, Result
 from raftpay.model.types import (
     AUDIT_SUBJECTS_VERSION,
     FREEZE_REASON_LENGTH_MAX,
@@ -59,6 +61,7 @@ from raftpay.model.types import (
     UNIT_SETTINGS,
     Account,
     AuditEvent,
+    ChangeFreeze,
     CreateAccounts,
     CreateTransactions,
     CreateTransfers,
@@ -150,7 +153,9 @@ def _has_valid_ids(transaction: Transaction) -> bool:
 def _is_valid_audit_event(event: AuditEvent, version: int) -> bool:
     if isinstance(event.change, SetSetting) and not _is_replayable(event.change):
         return False
-    if isinstance(event.change, FreezeAccount) and len(event.change.reason) > FREEZE_REASON_LENGTH_MAX:
+    if isinstance(event.change, FreezeAccount | ChangeFreeze) and len(event.change.reason) > FREEZE_REASON_LENGTH_MAX:
+        return False
+    if isinstance(event.change, ChangeFreeze) and not is_id(event.change.id):
         return False
     # Older command versions refuse a description of one word, such as "finish_upgrade".
     if version < AUDIT_SUBJECTS_VERSION and " " not in event.what:
@@ -238,6 +243,7 @@ class _Replayer:
         """Apply the step's request, and return its result number."""
         tables = self._tables
         request = step.request
+        result: Result
         match request:
             case CreateAccounts():
                 return _create_chain(self._accounts, AccountReader(tables), DecodedAccounts(request.items), time)
@@ -253,13 +259,19 @@ class _Replayer:
                     item = replace(item, legs=[replace(leg, value_date=None) for leg in item.legs])
                 return self._transactions.create_again(item, self._reader, time)
             case Operate():
-                return operate(tables, request, step.time)
+                return operate(tables, request, step.time, self._transfers.version)
             case UpdateAccount():
                 row = tables.accounts.rows.get(request.account_id)
                 current = {} if row is None else decode_metadata(tables.accounts.metadata_of(row))
                 # The step has the account's complete metadata, so remove every other key by setting it to None.
                 metadata = dict.fromkeys(current) | request.metadata
                 return update_account(tables, replace(request, metadata=metadata), step.time)
+            case AuditEvent(change=ChangeFreeze() as change):
+                result = change_freeze(tables, change, step.time)
+                if result is OperatorResult.DONE:
+                    _record_audit_event_once(tables, request, step.time, self._transfers.version)
+                elif result is not OperatorResult.EXISTS:
+                    return result
             # These two requests are skipped, and count as a success, if a row with their id exists already.
             case SpendId() if tables.transfers.find(request.id) is None:
                 tables.record_failure(request.id, request.result, request.place)

@@ -70,6 +70,7 @@ from raftpay.model.types import (
     CARDS_VERSION,
     COMMAND_VERSION,
     CORRECTIONS_VERSION,
+    FREEZE_IDS_VERSION,
     NET_REFUNDS_VERSION,
     TIME_MAX,
     ZERO_HOLDS_VERSION,
@@ -462,9 +463,13 @@ class TransferCreator(ItemCreator):
         if not debit_state and not credit_state:
             return CREATED
         # A freeze of one direction lets the other direction pass, unless the transfer would close the account. It also
-        # lets every post pass, because that money was promised before the freeze.
+        # lets a post pass, because that money was promised before the freeze. But a limited caller must not empty its
+        # own frozen account through a hold.
         if flags & POST or self.stands_for_post:
             debit_passes = credit_passes = ONE_DIRECTION
+            prefix = self._tables.prefix
+            if self.version >= FREEZE_IDS_VERSION and prefix and permissions.owns(self._tables, prefix, debit):
+                debit_passes = ONLY_CREDITS
         else:
             debit_passes = 0 if flags & CLOSING_DEBIT else ONLY_CREDITS
             credit_passes = 0 if flags & CLOSING_CREDIT else ONLY_DEBITS

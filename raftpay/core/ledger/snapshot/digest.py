@@ -6,7 +6,7 @@ requested nor on which blocks are still in memory, and a command pays only for h
 (balances, frozen and closed flags, limits and the statuses of holds) is hashed in full on request.
 
 Since command version 4, the statuses of holds are left out, because old ones leave memory. They can be derived from the
-rows, and so can an account's current metadata and the reason for its freeze.
+rows, and so can an account's current metadata, and the reasons and times of its freezes.
 
 Nodes compare their state continuously, and cannot hash a million balances each time. They use `sample`, which covers
 everything hashed so far and a rotating part of the mutable state.

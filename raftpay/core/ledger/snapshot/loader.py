@@ -34,6 +34,7 @@ from raftpay.core.ledger.snapshot.messages import (
     FilesPart,
     FirstLimitsPart,
     FreezeReasonsPart,
+    FreezesPart,
     LedgerHead,
     LedgerPart,
     MetadataPart,
@@ -161,6 +162,8 @@ class _SnapshotLoader:
             tables.accounts.changed_metadata.update(part.pairs)
         elif isinstance(part, FreezeReasonsPart):
             tables.accounts.freeze_reasons.update(part.pairs)
+        elif isinstance(part, FreezesPart):
+            tables.accounts.freezes.update(part.pairs)
         elif isinstance(part, Version4Part):
             tables.v4_start = Version4Start(part.row, part.account)
             tables.transfers.notes = part.notes

@@ -23,8 +23,9 @@ from msgspec import Struct
 from raftpay.core.ledger.row import VERSIONS, LedgerRow
 from raftpay.core.ledger.snapshot.digest import HasherState
 from raftpay.core.ledger.table_files import TableRef
+from raftpay.core.ledger.tables.freeze_state import FreezeState
 from raftpay.model.results import Refusal
-from raftpay.model.types import FREEZE_VERSION, Access
+from raftpay.model.types import FREEZE_IDS_VERSION, Access
 
 # A snapshot is written in the oldest format version that fits its content. A ledger from an old backup can
 # lack what the later versions require, such as `v4_start`.
@@ -33,8 +34,9 @@ from raftpay.model.types import FREEZE_VERSION, Access
 # - A ledger needs version 5 once it has applied a command of version 4, and version 6 while it has settings.
 # - Version 7 names table files.
 # - A ledger needs version 8 once it has been sent a freeze with a direction or a reason.
+# - It needs version 9 once it has been sent a freeze or an unfreeze in a command of version 8.
 ACCESS_VERSION: Final = 4
-SNAPSHOT_VERSION: Final = max(FREEZE_VERSION, VERSIONS[-1]) + 1
+SNAPSHOT_VERSION: Final = max(FREEZE_IDS_VERSION, VERSIONS[-1]) + 1
 SNAPSHOT_VERSION_MIN: Final = 2
 # Each message contains at most this many rows, which is a few hundred kilobytes.
 PART_ROWS: Final = 4096
@@ -166,6 +168,12 @@ class FreezeReasonsPart(Struct, frozen=True, array_like=True, tag=19):
     pairs: list[tuple[int, str]]
 
 
+class FreezesPart(Struct, frozen=True, array_like=True, tag=20):
+    """(account number, state) pairs for accounts that were frozen or unfrozen since command version 8."""
+
+    pairs: list[tuple[int, FreezeState]]
+
+
 class FailedPart(Struct, frozen=True, array_like=True, tag=4):
     """Some refused ids of the current block, without reasons. Only snapshots before version 5 have this message."""
 
@@ -285,6 +293,7 @@ LedgerPart = (
     | FilesPart
     | ReplayedPart
     | FreezeReasonsPart
+    | FreezesPart
 )
 
 _encoder: Final = msgspec.msgpack.Encoder()

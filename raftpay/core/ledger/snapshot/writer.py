@@ -42,6 +42,7 @@ from raftpay.core.ledger.snapshot.messages import (
     FilesPart,
     FirstLimitsPart,
     FreezeReasonsPart,
+    FreezesPart,
     LedgerHead,
     MetadataPart,
     OpeningPart,
@@ -85,7 +86,7 @@ class FileLayout:
 def _oldest_version(tables: LedgerTables) -> int:
     """Return the oldest format version that can express the state, apart from its rows and table files."""
     if tables.required_version >= FREEZE_VERSION:
-        return FREEZE_VERSION + 1
+        return tables.required_version + 1
     if tables.settings.values:
         return SETTINGS_VERSION + 1
     if tables.v4_start is not None:
@@ -146,6 +147,7 @@ class LedgerSnapshot:
         self._holds.statuses[:] = holds.statuses
         self._holds.hold_numbers[:] = holds.hold_numbers
         self._freeze_reasons = accounts.freeze_reasons.copy()
+        self._freezes = accounts.freezes.copy()
         self._access = [*tables.access.values()]
         self._settings = tables.settings.values.copy()
         self._reversed_amounts = [] if self._v4_start else transfers.reversed_amounts.shared_parts()
@@ -218,6 +220,7 @@ class LedgerSnapshot:
         yield from map(MetadataPart, in_parts(view.changed_metadata.items(start, len(view))))
         reasons = ((number, reason) for number, reason in self._freeze_reasons.items(0, len(view)) if reason)
         yield from map(FreezeReasonsPart, in_parts(reasons))
+        yield from map(FreezesPart, in_parts(self._freezes.items(0, len(view))))
         for _, _, values in _values_in_parts(opening, start):
             # The first four columns are the balances.
             yield OpeningPart(values[:4])

@@ -16,7 +16,7 @@ cdef class AccountStore:
     cdef public InternedTexts currencies, callers
     cdef public array codes, flags, guards, limits, created_at, first_rows, stamps
     cdef public array debits_pending, debits_posted, credits_pending, credits_posted
-    cdef public object details, first_limits, changed_metadata, freeze_reasons, on_metadata, saved
+    cdef public object details, first_limits, changed_metadata, freeze_reasons, freezes, on_metadata, saved
     cdef public Index view_number
     cdef array _saved_debits_pending, _saved_debits_posted, _saved_credits_pending, _saved_credits_posted
     cdef array _saved_limits, _saved_guards, _saved_stamps, _saved_accounts

@@ -4,7 +4,7 @@ Accounts are stored as a struct of arrays: column[number] belongs to the account
 Columns are changed in place and never replaced, because other modules keep references to them for speed. With compiled
 code, an account costs no Python object (native/cells.py).
 
-Only an account's balances, limit, guards, metadata and freeze reason ever change. Whoever changes one of them must call
+Only an account's balances, limit, guards, metadata and freeze ever change. Whoever changes one of them must call
 `save` first, so that views of earlier moments stay right (account_views.py).
 """
 
@@ -17,6 +17,7 @@ from raftpay.core.ledger.sealed_history import BalanceColumns
 from raftpay.core.ledger.tables.account_columns import LONG_ACCOUNTS, SparseColumn
 from raftpay.core.ledger.tables.account_details import AccountDetails
 from raftpay.core.ledger.tables.account_views import SavedValues
+from raftpay.core.ledger.tables.freeze_state import FreezeState
 from raftpay.model.flags import CLOSED, LIMITS, OPENED_CLOSED
 from raftpay.support.native import cells
 from raftpay.support.native.cells import InternedTexts, Names, TextColumn
@@ -45,6 +46,9 @@ class AccountStore:
         self.guards = array("B")
         # The reason for each account's present freeze, by account number. It is "" once that freeze has ended.
         self.freeze_reasons = SparseColumn[str]()
+        # By account number, for accounts that were frozen or unfrozen since command version 8: when that happened in
+        # each direction. The bits in `guards` and the text in `freeze_reasons` follow from it.
+        self.freezes = SparseColumn[FreezeState]()
         # The current overdraft limit of each account, in minor units.
         self.limits = array("q")
         # The original overdraft limit, by account number, for accounts whose limit an operator has changed.

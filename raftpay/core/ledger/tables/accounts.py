@@ -19,6 +19,7 @@ from raftpay.core.ledger.tables.account_columns import (
 )
 from raftpay.core.ledger.tables.account_store import AccountStore
 from raftpay.core.ledger.tables.account_views import AccountsView, SavedValues
+from raftpay.core.ledger.tables.freeze_state import FreezeState
 from raftpay.model.flags import CLOSED, FROZEN, ONE_DIRECTION, ONLY_CREDITS, ONLY_DEBITS
 from raftpay.model.records import AccountStatus
 from raftpay.model.types import FreezeOnly
@@ -27,7 +28,7 @@ from raftpay.model.types import FreezeOnly
 _SAVED_MIN: Final = 4096
 _LARGE_FIELDS: Final = (
     *("rows", "ids", "currencies", "callers", "details", "codes", "flags", "guards", "limits", "first_limits"),
-    *("created_at", "first_rows", "changed_metadata", "freeze_reasons", "on_metadata", "stamps", "saved"),
+    *("created_at", "first_rows", "changed_metadata", "freeze_reasons", "freezes", "on_metadata", "stamps", "saved"),
     *("debits_pending", "debits_posted", "credits_pending", "credits_posted"),
 )
 _DIRECTION_BITS: Final = {"": 0, "debits": ONLY_DEBITS, "credits": ONLY_CREDITS}
@@ -128,18 +129,25 @@ class Accounts(AccountStore):
         self.first_limits[row] = self.first_limit(row)
         self.limits[row] = limit
 
-    def freeze(self, row: int, only: FreezeOnly = "", reason: str = "") -> None:
-        """Freeze the account, in place of any earlier freeze."""
-        self.unfreeze(row)
-        self.guards[row] |= FROZEN | _DIRECTION_BITS[only]
-        if reason:
-            self.freeze_reasons[row] = reason
+    def freeze_state(self, row: int) -> FreezeState:
+        if (state := self.freezes.get(row)) is not None:
+            return state
+        if self.guards[row] & FROZEN:
+            return FreezeState.of_undated(self.freeze_only(row), self.freeze_reasons.get(row) or "")
+        return FreezeState()
 
-    def unfreeze(self, row: int) -> None:
+    def set_freeze_state(self, row: int, state: FreezeState) -> None:
+        self.set_freeze(row, state.only, state.reason, is_frozen=state.is_frozen)
+        self.freezes[row] = state
+
+    def set_freeze(self, row: int, only: FreezeOnly, reason: str, *, is_frozen: bool) -> None:
+        """Replace what transfers and queries see of the account's freeze."""
         self.save(row)
         self.guards[row] &= ~(FROZEN | ONE_DIRECTION)
-        if self.freeze_reasons.get(row):
-            self.freeze_reasons[row] = ""
+        if is_frozen:
+            self.guards[row] |= FROZEN | _DIRECTION_BITS[only]
+        if reason or self.freeze_reasons.get(row):
+            self.freeze_reasons[row] = reason
 
     def freeze_only(self, row: int) -> FreezeOnly:
         guards = self.guards[row]

@@ -300,9 +300,12 @@ class LedgerTables:
         row.reference, row.caller, row.metadata = line, self.caller, metadata
         self.enter(row, None)
 
-    def add_note(self, kind: NoteKind, account: int, details: NoteDetails, metadata: str = "") -> None:
+    def add_note(self, kind: NoteKind, account: int, details: NoteDetails, metadata: str = "", id_: str = "") -> None:
         """Add a NOTE row that records a change to an account. It moves no money and is never rolled back."""
         note = self._new_note(kind, account, encode_note_details(details), metadata)
+        if id_:
+            note.id, note.key = id_, cells.key_of(id_)
+            note.link = note.row  # Sealed history tells by the link whether a note has an id.
         self.transfers.append(note)
 
     def add_transaction_note(self, transaction_id: str, first_leg_row: int, details: str, metadata: str) -> None:
