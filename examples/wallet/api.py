@@ -44,7 +44,6 @@ class FreezeReason(BaseModel):
     reason: str = Field(pattern=r"^[ -~]{1,140}$")
 
 
-@outbox.on_lost
 @outbox.handler
 async def settle(db: AsyncSession, entry: OutboxEntry) -> None:
     """Give the order the state that the entry's data names, or say why it has not reached that."""

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from raftpay.model.continuations import hold_id
 from raftpay.model.days import Calendar
-from raftpay.model.flags import ADJUST, BALANCING, KEEP_REST, LINKED, POST, REVERSAL, VOID
+from raftpay.model.flags import ADJUST, BALANCING, KEEP_REST, LINKED, PENDING, POST, REVERSAL, VOID
 from raftpay.model.internal_accounts import FILES_ACCOUNT
 from raftpay.model.records import AccountRecord, TransactionRecord, TransferRecord
 from raftpay.model.types import Account, CreateTransactions, CreateTransfers, Step, Transaction, Transfer
@@ -148,14 +148,15 @@ class MistakeTracer:
         causes = (leg.id if self._is_mistake(leg, transaction_id) else self._cause(leg) for leg in legs)
         self._chain_cause = next(filter(None, causes), "")
 
-    def trace(self, leg: _Leg, transaction_id: str, *, has_moved_money: bool) -> Blame:
-        """Judge the next transfer. If it has moved no money in the end, and is no mistake, it affects no account."""
+    def trace(self, leg: _Leg, transaction_id: str) -> Blame:
+        """Judge the next transfer."""
         is_mistake = self._is_mistake(leg, transaction_id)
         cause = leg.id if is_mistake else self._cause(leg)
         self._chain_cause = cause if leg.flags & LINKED else ""
         if cause:
             self._withheld[leg.id] = cause
-            if has_moved_money or is_mistake:
+            # A hold funds nobody until it is captured, and its capture is withheld with it.
+            if is_mistake or not leg.flags & (PENDING | VOID | ADJUST):
                 self._record_affected_accounts(leg, cause)
         return Blame(cause, is_mistake)
 
@@ -178,8 +179,8 @@ class MistakeTracer:
         """Record the account that a withheld transfer had funded and, for a mistake, the account that it drained."""
         funded = leg.credit_account
         drained = leg.debit_account
-        # A void gives the reserved money back to the debit account.
-        if leg.flags & VOID:
+        # A void gives the reserved money back to the debit account, and so may an adjustment.
+        if leg.flags & (VOID | ADJUST):
             funded, drained = drained, funded
         # Withholding a refund of a mistake leaves the account no poorer, so its later payments need not be withheld.
         is_refund = cause != leg.id and funded in self._drained

@@ -56,6 +56,8 @@ FREEZE_VERSION: Final = 7
 # 1. a freeze only adds to an earlier one, instead of replacing it (rules/freezes.py);
 # 2. a limited caller cannot post a hold on an account of its own whose debits are frozen.
 FREEZE_IDS_VERSION: Final = 8
+# This command version added ExpireHold, and the replays that a limited caller sends for itself (rules/replays.py).
+SENDER_REPLAYS_VERSION: Final = 8
 
 AMOUNT_MAX: Final = 2**63 - 1
 TIME_MAX: Final = 2**63 - 1
@@ -507,6 +509,17 @@ class SpendId(Struct, frozen=True, array_like=True, tag=10):
     by: str
 
 
+class ExpireHold(Struct, frozen=True, array_like=True, tag=15):
+    """Part of a replay after data loss: expires a hold, if it is open and still has the deadline that `set_by` gave it.
+
+    `set_by` is the id of the transfer that placed or adjusted the hold. It exists since command version 8.
+    """
+
+    set_by: str
+    hold_id: str
+    by: str
+
+
 class Step(Struct, frozen=True, array_like=True):
     """One operation that was lost in a recovery, and that a replay applies again atomically.
 
@@ -518,7 +531,16 @@ class Step(Struct, frozen=True, array_like=True):
     day: the day on which the step's transfers were originally booked, in days since 1970-01-01, or 0 for none.
     """
 
-    request: CreateAccounts | CreateTransfers | CreateTransactions | Operate | UpdateAccount | AuditEvent | SpendId
+    request: (
+        CreateAccounts
+        | CreateTransfers
+        | CreateTransactions
+        | Operate
+        | UpdateAccount
+        | AuditEvent
+        | SpendId
+        | ExpireHold
+    )
     time: Unsigned = 0
     expired: list[str] = []
     day: Unsigned = 0

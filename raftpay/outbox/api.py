@@ -8,12 +8,14 @@ from inspect import iscoroutinefunction
 from typing import Any, ClassVar, Concatenate, Final, TypedDict, overload
 
 from raftpay import AsyncClient, Change, Client
+from raftpay.model.fields import is_id
+from raftpay.model.types import ID_LENGTH_MAX
 from raftpay.outbox.binding import AnyClient, LedgerBinding
 from raftpay.outbox.entries import EntryKind, Freeze, Health, OutboxEntry, OutboxError, Request, check_key, encode
 from raftpay.outbox.events import EventCopier, subject_of
 from raftpay.outbox.names import add_once, name_of, try_get
 from raftpay.outbox.recording import Recorder
-from raftpay.outbox.recovery import LossRecovery
+from raftpay.outbox.recovery import Instructions, LossRecovery
 from raftpay.outbox.reviews import Resolution, Reviews
 from raftpay.outbox.sending import Sender
 from raftpay.outbox.store import OutboxStore, SqlAdapter, json_text, log, result_of
@@ -58,7 +60,7 @@ class _Base[Tx, Returned, ClientKind: AnyClient]:
         self._event_handlers = handlers = EventHandlers(options.get("events_from", "start"))
         self._binding = binding = LedgerBinding(store, AsyncClient if self._IS_ASYNC else Client, handlers.begin_at_end)
         self._recorder = Recorder(store)
-        self._recovery = LossRecovery(store, binding)
+        self._recovery = LossRecovery(store, binding, self._recorder)
         sender = Sender(store, binding, self._recorder)
         self._waits = SharedWaits(store, binding, sender, self._new_signal)
         self._reviews = Reviews(store, binding, self._recorder)
@@ -80,7 +82,8 @@ class _Base[Tx, Returned, ClientKind: AnyClient]:
         """Register a function for `add(then=…)`.
 
         It has the transaction that records the outcome to itself, and its work there is committed exactly once. It
-        runs again if that transaction fails, so it must do nothing outside it.
+        runs again if that transaction fails, so it must do nothing outside it. If a done entry is given up after a
+        loss, the handler gets it once more, with the state "lost".
 
         name: what entries store, by default the function's name. To rename the function, give it the old name here.
         """
@@ -113,10 +116,13 @@ class _Base[Tx, Returned, ClientKind: AnyClient]:
         return register
 
     def on_lost(self, function: Callable[[Tx, OutboxEntry], Returned]) -> Callable[[Tx, OutboxEntry], Returned]:
-        """Register the function that corrects your data when `resolve_loss` gives up a request that was done."""
-        if self._recovery.on_lost not in (None, function):
+        """Register the function that gets each payment that was done, and that `resolve_loss` has given up.
+
+        It also gets those that were added without a handler. Without it, the entry's own handler gets the state "lost".
+        """
+        if self._recorder.on_lost not in (None, function):
             raise OutboxError("this outbox already has a function for on_lost. Let one function deal with all entries")
-        self._recovery.on_lost = self._checked(function)
+        self._recorder.on_lost = self._checked(function)
         return function
 
     def _checked[Handler: Callable[..., object]](self, function: Handler) -> Handler:
@@ -167,16 +173,15 @@ class AsyncOutboxBase[Tx](_Base[Tx, Awaitable[None], AsyncClient]):
             raise OutboxError(f"key: found {key!r}, expected that of the entry that it needs, {needs.key!r}")
         kind: EntryKind = "request"
         if isinstance(request, Freeze):
-            self._binding.require_controller()
+            self._binding.client_for(request)
             kind = "freeze"
         body = encode(request)
         if key is None:
             key = needs.key if needs else str(request.id)
         await self._subscriptions.renew_with(tx)
         entry = OutboxEntry(0, check_key(key), kind, str(request.id), body, handler, json_text(data), added_at=0)
-        name = name_of(request) if kind == "request" else None
         columns = {"needs": needs and needs.number, "traceparent": current_traceparent()}
-        return await add_once(self._store, tx, entry, name, **columns)
+        return await add_once(self._store, tx, entry, name_of(request), **columns)
 
     async def get(self, id: str, tx: Tx | None = None) -> OutboxEntry | None:
         """Return the entry of the transfer or transaction with this id, or else of the account, or None.
@@ -246,15 +251,25 @@ class AsyncOutboxBase[Tx](_Base[Tx, Awaitable[None], AsyncClient]):
         """While the outbox is paused after a loss, return the entries that were carried out and are now missing."""
         return await self._recovery.missing()
 
-    async def resolve_loss(self, *, give_up: Sequence[str]) -> str:
+    async def resolve_loss(
+        self, *, give_up: Sequence[str], include: Sequence[str] = (), unaffected: Sequence[str] = ()
+    ) -> str:
         """Repeat what is missing, except for `give_up`, and go on. Return why the outbox is still paused, or "".
+
+        What it is told is stored, and holds until the pause ends. So it may be called before `raftpay admit`.
 
         give_up: the mistakes and whatever else must stay out, as ids of requests or accounts. A final * matches many.
             What `raftpay reconcile` was given as `--mistake` or has remembered as skipped stays out too.
+        include: the ids of payments that may have depended on a mistake, and are still owed.
+        unaffected: accounts whose later payments did not depend on the mistakes.
         """
-        if isinstance(give_up, str):
-            raise OutboxError(f"give_up: found the string {give_up!r}, expected a list of names")
-        return await self._recovery.check(give_up)
+        told = Instructions(give_up, include, unaffected)
+        for argument, names in told._asdict().items():
+            if isinstance(names, str) or not all(
+                isinstance(name, str) and is_id(name[:ID_LENGTH_MAX]) for name in names
+            ):
+                raise OutboxError(f"{argument}: found {names!r:.200}, expected a list of ids")
+        return await self._recovery.check(told)
 
     async def close(self) -> None:
         """Close the outbox's own connections to the ledger. The clients that you gave it stay open."""

@@ -10,7 +10,7 @@ from typing import Final
 from raftpay import AsyncClient, Client
 from raftpay.client import LineageInfo
 from raftpay.outbox import statements
-from raftpay.outbox.entries import OutboxError
+from raftpay.outbox.entries import Freeze, OutboxError, Request
 from raftpay.outbox.store import OutboxState, OutboxStore, json_text, result_of
 
 type AnyClient = Client | AsyncClient
@@ -52,7 +52,9 @@ class LedgerBinding[Tx]:
         if self._kind is Client:
             self._writers = {}
 
-    def require_controller(self) -> AnyClient:
+    def client_for(self, request: Request | None) -> AnyClient:
+        if not isinstance(request, Freeze):
+            return self.client
         if self.controller is None:
             raise OutboxError("a Freeze needs an outbox with a `controller`, because no token may both pay and freeze")
         return self.controller

@@ -26,14 +26,13 @@ def add_commands(parser: ArgumentParser) -> None:
     command("health", "Show the backlog. Exit with 1 if anything needs a person.")
     command("missing", "After a loss, list the requests that were carried out and are not in the ledger.")
     resolve = command("resolve-loss", "After a loss, repeat the missing requests that you do not give up, and go on.")
-    choice = resolve.add_mutually_exclusive_group(required=True)
-    choice.add_argument(
-        "--give-up",
-        action="append",
-        metavar="NAME",
-        help="The id of a request or an account that must stay out. A final * matches many. Repeat it for each name.",
-    )
-    choice.add_argument("--no-mistake", action="store_true", help="Give up only what `raftpay reconcile` left out.")
+    for option, metavar, text in (
+        ("--give-up", "NAME", "The id of a request or an account that must stay out. A final * matches many."),
+        ("--include", "ID", "A payment that may have depended on a mistake, and is still owed."),
+        ("--unaffected", "ACCOUNT", "An account whose later payments did not depend on the mistakes."),
+    ):
+        resolve.add_argument(option, action="append", default=[], metavar=metavar, help=f"{text} Repeatable.")
+    resolve.add_argument("--no-mistake", action="store_true", help="Give up only what has been named already.")
     set_aside = command("set-aside", "Move a failing entry to review, so that the later entries of its key go on.")
     set_aside.add_argument("number", type=int, help="The entry's number, as `health` shows it.")
     command("review", "List the entries in review, each with its number, id, result, time and request.")
@@ -78,7 +77,10 @@ async def _execute(outbox: _AnyOutbox, options: Mapping[str, Any], write: Callab
                 for entry in await result_of(outbox.missing()):
                     write(f"{entry.request_id}\t{to_datetime(entry.ledger_time).isoformat()}\t{entry.body}")
             case "resolve-loss":
-                pause = await result_of(outbox.resolve_loss(give_up=options["give_up"] or []))
+                names = {name: options[name] for name in ("give_up", "include", "unaffected")}
+                if not (options["no_mistake"] or any(names.values())):
+                    raise OutboxError("name what must stay out with --give-up, or say --no-mistake")
+                pause = await result_of(outbox.resolve_loss(**names))
                 write(f"The outbox is still paused. {pause}" if pause else "The outbox is not paused any more.")
                 return 1 if pause else 0
             case "set-aside":

@@ -4,16 +4,31 @@ from typing import Any, Final, Literal
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
-from raftpay import Account, AccountFlag, Outcome, RaftpayError, Transaction, Transfer, TransferFlag, from_json, to_json
+from raftpay import (
+    Account,
+    AccountFlag,
+    OperatorAction,
+    Outcome,
+    RaftpayError,
+    Transaction,
+    Transfer,
+    TransferFlag,
+    from_json,
+    to_json,
+)
 from raftpay.model.fields import is_id
-from raftpay.model.freezes import freeze_complaint
+from raftpay.model.freezes import operate_complaint
 from raftpay.model.types import ID_LENGTH_MAX, FreezeOnly
 
 # An index of PostgreSQL takes about 2,700 bytes, and a character has up to four.
 KEY_LENGTH_MAX: Final = 255
 # An entry that has waited for longer needs a person. Usually no worker runs, or the ledger is down.
 BACKLOG_S_MAX: Final = 60
+# The results of entries that were given up after a loss: one that was still waiting, and one that was done.
+GIVEN_UP: Final = "given_up"
+LOST: Final = "lost"
 
 
 class OutboxError(RaftpayError):
@@ -27,18 +42,25 @@ class IdTaken(OutboxError):
 class Freeze(Struct, frozen=True, omit_defaults=True):
     """A request to freeze the account `id`, or with `frozen=False` to unfreeze it. It needs the outbox's controller.
 
-    `only` and `reason` are those of `Client.operate`. A freeze replaces any earlier one.
+    only, reason: as for `Client.operate`. A freeze only adds to an earlier one.
+    freeze_id: the request's own id, which is unique within the account. The entry takes effect once without it too.
+        Give one if your code may add the request again, such as in a job that is repeated.
     """
 
     id: str
     frozen: bool = True
     only: FreezeOnly = ""
     reason: str = ""
+    freeze_id: str = ""
+
+    @property
+    def action(self) -> OperatorAction:
+        return OperatorAction.FREEZE if self.frozen else OperatorAction.UNFREEZE
 
 
 type Request = Account | Transfer | Transaction | Freeze
 type State = Literal["waiting", "done", "declined", "cancelled", "review", "lost"]
-type EntryKind = Literal["request", "freeze", "event", "undo"]
+type EntryKind = Literal["request", "freeze", "event", "undo", "expiry"]
 
 
 class OutboxEntry(Struct, frozen=True):
@@ -46,7 +68,7 @@ class OutboxEntry(Struct, frozen=True):
 
     number: the row's primary key. key: entries with the same key are sent and handled in the order of their numbers.
     kind: "request" or "freeze" for what `add` has stored, and "event" or "undo" for the work of an event's handler.
-    request_id: the id of the request, or the cursor of the event.
+    request_id: the id of the request or of a freeze's account, or the cursor of the event.
     state: "waiting" until the outcome is committed together with the handler's work, and then one of these.
         "done": the request is in effect.
         "declined": the ledger has refused it for funds, a limit, a condition or a freeze. It is safe to pay in
@@ -57,7 +79,7 @@ class OutboxEntry(Struct, frozen=True):
         "lost": it was done, but a recovery of the ledger has lost it, and a person has given it up.
     result: the name of the ledger's result, such as "exceeds_credits".
     error, attempts: why a waiting entry has failed last, and how often it has failed.
-    added_at, ledger_time: when it was added, and when the ledger carried it out or 0. Both are nanoseconds since 1970.
+    added_at, ledger_time: when it was added and when the ledger first carried it out or 0, in nanoseconds since 1970.
     outcome: the ledger's whole answer. It is not stored, so only the entry that a handler gets is sure to have it.
     """
 
@@ -117,7 +139,7 @@ def encode(request: Request) -> str:
     if isinstance(request, Freeze):
         if type(request.id) is not str or type(request.frozen) is not bool:
             raise OutboxError(f"found {request!r}, expected the id of an account and True or False")
-        if complaint := freeze_complaint(request.only, request.reason, is_freeze=request.frozen):
+        if complaint := operate_complaint(request.action, request.only, request.reason, request.freeze_id or None):
             raise OutboxError(": ".join(complaint))
         return msgspec.json.encode(request).decode()
     text = to_json(request)
@@ -139,13 +161,21 @@ def encode(request: Request) -> str:
     return text
 
 
+def request_to_send(entry: OutboxEntry) -> Request:
+    """Return the entry's request. A freeze without an id gets one that no other row has, even after a restore."""
+    request = entry.request
+    if isinstance(request, Freeze) and not request.freeze_id:
+        return replace(request, freeze_id=f"outbox-{entry.added_at}-{entry.number}")
+    return request
+
+
 def check_key(key: str, argument: str = "key") -> str:
     if not (isinstance(key, str) and key.isprintable() and 0 < len(key) <= KEY_LENGTH_MAX):
         raise OutboxError(f"{argument}: found {key!r:.80}, expected printable text of 1 to {KEY_LENGTH_MAX} characters")
     return key
 
 
-def transfers_in(request: Request) -> list[Transfer]:
+def transfers_in(request: Request | None) -> list[Transfer]:
     if isinstance(request, Transaction):
         return request.legs
     return [request] if isinstance(request, Transfer) else []

@@ -21,6 +21,7 @@ from raftpay.outbox import statements
 from raftpay.outbox.binding import DEADLINE_S, LedgerBinding
 from raftpay.outbox.entries import OutboxError, check_key
 from raftpay.outbox.recording import error_text, is_outage
+from raftpay.outbox.rewinding import FeedPlace, last_shared
 from raftpay.outbox.store import OutboxState, OutboxStore, json_text, log, result_of
 from raftpay.outbox.subscriptions import EventHandlers, Subscriptions
 
@@ -85,7 +86,8 @@ class EventCopier[Tx]:
         try:
             page = await self._page(state.cursor or self._handlers.events_from)
         except CursorLost as lost:
-            await self._rewind(state, *await self._rewind_point(state, lost))
+            rewound = FeedPlace(*await self._rewind_point(state, lost))
+            await self._rewind(state, *await last_shared(self._store, state, rewound, self._page))
             return True
         if page.cursor == state.cursor and not state.stalled:
             return False

@@ -1,7 +1,8 @@
 """Gives each id one entry, by a unique column, the row's *name*.
 
 The name of a transfer or a transaction is its id. Accounts have ids of their own in the ledger, so the name of one is
-`account ID`, which no id can be. Pruning keeps the row and a digest of its request, so a name is never free again.
+`account ID`, which no id can be. Pruning keeps the row and a digest of its request, so such a name is never free
+again. A freeze is named `freeze ACCOUNT ID` until it is pruned, with a random id if it has none.
 
 Version 1 of the tables has no names, and can hold one id several times. A process of that version may also still be
 adding rows. `add` finds those rows by their ids, and none is sent before `name_rows` has seen it.
@@ -16,10 +17,10 @@ from typing import Any, Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raftpay import Account
+from raftpay import Account, new_id
 from raftpay.model.fields import is_id
 from raftpay.outbox import statements
-from raftpay.outbox.entries import IdTaken, OutboxEntry, OutboxError, Request
+from raftpay.outbox.entries import Freeze, IdTaken, OutboxEntry, OutboxError, Request
 from raftpay.outbox.store import OutboxStore, log
 
 # The result of a row of version 1 that repeats another's request, but has another handler or other data.
@@ -49,6 +50,8 @@ def account_name(id_: str) -> str:
 
 
 def name_of(request: Request) -> str:
+    if isinstance(request, Freeze):
+        return f"freeze {request.id} {request.freeze_id or new_id()}"
     return account_name(str(request.id)) if isinstance(request, Account) else str(request.id)
 
 
@@ -78,14 +81,11 @@ async def _find[Tx](store: OutboxStore[Tx], tx: Tx, names: Collection[str]) -> d
     return {name: sorted(rows[name], key=lambda row: row.rank) for name in names if name in rows}
 
 
-async def add_once[Tx](
-    store: OutboxStore[Tx], tx: Tx, entry: OutboxEntry, name: str | None, **columns: object
-) -> OutboxEntry:
+async def add_once[Tx](store: OutboxStore[Tx], tx: Tx, entry: OutboxEntry, name: str, **columns: object) -> OutboxEntry:
     """Store the entry, or return the one that has its name. `columns` are those that an OutboxEntry lacks."""
     values = {field: getattr(entry, field) for field in ("key", "kind", "request_id", "body", "handler")}
     if added := await store.execute(tx, statements.ADD, **values, **columns, name=name, data=entry.data_json):
         return replace(entry, number=added[0][0], added_at=added[0][1])
-    assert name is not None
     if not (rows := (await _find(store, tx, [name])).get(name)):
         raise OutboxError(f"the entry of {entry.request_id} was deleted a moment ago. Add the request again")
     if rows[0].digest != digest_of(entry.body):

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from raftpay import BooksRestored, Change, ClientError, Rejected
 from raftpay.outbox import statements
-from raftpay.outbox.entries import OutboxEntry, OutboxError, check_key
+from raftpay.outbox.entries import LOST, OutboxEntry, OutboxError, check_key
 from raftpay.outbox.store import LOCK_WAIT_S, OutboxStore, caller_ends_s, log
 from raftpay.support.backoff import backoff_s
 
@@ -79,6 +79,7 @@ class Recorder[Tx]:
         self._store = store
         self._handlers: dict[tuple[str, bool], Callable[[Tx, Any], object]] = {}
         self._names: dict[Callable[[Tx, Any], object], str] = {}
+        self.on_lost: Callable[[Tx, OutboxEntry], object] | None = None
         # Until this monotonic time, no retry waits long for a lock.
         self._rest_ends_s = 0.0
 
@@ -94,23 +95,29 @@ class Recorder[Tx]:
             raise OutboxError(f"then: {function!r} is no handler of this outbox. Decorate it with @outbox.handler")
         return self._names[function]
 
-    def check_has_handler(self, entry: OutboxEntry) -> None:
-        if entry.handler and (entry.handler, entry.kind == "undo") not in self._handlers:
+    def try_handler_of(self, entry: OutboxEntry) -> Callable[[Tx, Any], object] | None:
+        """Return the function that gets the entry's answer. Raises OutboxError if this process lacks it."""
+        is_payment = entry.kind == "request" and not entry.body.startswith('{"type":"account"')
+        if entry.result == LOST and self.on_lost and (entry.handler or is_payment):
+            return self.on_lost
+        handler = self._handlers.get((entry.handler, entry.kind == "undo"))
+        if entry.handler and handler is None:
             raise OutboxError(
                 f"this process has no handler named {entry.handler}. Import the module that defines it, or give a "
                 f"handler that you have renamed name={entry.handler!r}"
             )
+        return handler
 
     async def record(self, answers: Sequence[EntryAnswer], lineage: str, report: BatchReport) -> None:
         """Record a batch of answers. Inside `wait`, those that its time does not suffice for stay waiting."""
         alone = list(answers)
-        if len(plain := [answer for answer in answers if not answer.entry.handler]) > 1:
+        if len(plain := [answer for answer in answers if not _may_have_handler(answer)]) > 1:
             try:
                 await self._commit(plain, lineage, report, _LOCK_WAIT_S_FIRST)
             except Exception as error:  # noqa: BLE001 - each driver has its own errors
                 log.warning("%d entries are recorded one by one, after %s", len(plain), error_text(error))
             else:
-                alone = [answer for answer in answers if answer.entry.handler]
+                alone = [answer for answer in answers if _may_have_handler(answer)]
         for answer in sorted(alone, key=lambda answer: (answer.entry.attempts > 0, answer.entry.number)):
             await self._record_one(answer, lineage, report)
             if (ends_s := caller_ends_s.get()) is not None and time.monotonic() >= ends_s:
@@ -152,10 +159,10 @@ class Recorder[Tx]:
         is_blocking = {row[0]: row[1] for row in updated}
         entries = [replace(answer.entry, error="") for answer in answers if answer.entry.number in is_blocking]
         for entry in entries:
-            if entry.handler:
+            if handler := self.try_handler_of(entry):
                 is_event = entry.kind in ("event", "undo")
                 subject = msgspec.json.decode(entry.body, type=Change) if is_event else entry
-                await self._store.run_handler(tx, self._handlers[entry.handler, entry.kind == "undo"], subject)
+                await self._store.run_handler(tx, handler, subject)
             if entry.state == "review":
                 log.warning("entry %d (%s) needs a review: %s", entry.number, entry.request_id, entry.result)
         if blocking := [(entry.number, entry.key) for entry in entries if is_blocking[entry.number]]:
@@ -190,6 +197,10 @@ class Recorder[Tx]:
             for answer in answers
             if (entry := answer.entry).number in marked
         ]
+
+
+def _may_have_handler(answer: EntryAnswer) -> bool:
+    return bool(answer.entry.handler) or answer.entry.result == LOST
 
 
 def _subject(answers: Sequence[EntryAnswer]) -> str:

@@ -7,10 +7,11 @@ from msgspec.structs import replace
 from raftpay import NotCommitted, Rejected
 from raftpay.outbox import statements
 from raftpay.outbox.binding import DEADLINE_S, LedgerBinding
-from raftpay.outbox.entries import Health, OutboxEntry, OutboxError
+from raftpay.outbox.entries import Health, OutboxEntry, OutboxError, request_to_send
 from raftpay.outbox.recording import BatchReport, EntryAnswer, Recorder
-from raftpay.outbox.sending import LOOKUPS, as_paid, create_all
-from raftpay.outbox.store import OutboxState, OutboxStore, log, result_of
+from raftpay.outbox.records import look_up
+from raftpay.outbox.sending import answers_to, create_all
+from raftpay.outbox.store import OutboxState, OutboxStore, log
 
 type Resolution = Literal["done", "cancelled"]
 
@@ -64,16 +65,17 @@ class Reviews[Tx]:
     async def _checked(self, entry: OutboxEntry, resolution: Resolution, state: OutboxState) -> EntryAnswer:
         """Raise OutboxError if the ledger contradicts the resolution. Return what a repeat after a loss would need."""
         unpaid = EntryAnswer(replace(entry, ledger_time=0))
-        if entry.kind != "request":
+        if entry.kind in ("event", "undo"):
             return EntryAnswer(entry) if resolution == "done" else unpaid
         try:
-            request = entry.request
+            request = request_to_send(entry)
         except Rejected as error:
             log.warning("entry %d cannot be read, and so is not compared with the ledger: %s", entry.number, error)
             return unpaid
-        client = await self._binding.writer(self._binding.client, state.ledger_id, state.lineage, deadline_s=DEADLINE_S)
-        look_up = getattr(client, LOOKUPS[type(request)])
-        if await result_of(look_up([request.id], read="linearizable", deadline_s=DEADLINE_S)) == [None]:
+        client = await self._binding.writer(
+            self._binding.client_for(request), state.ledger_id, state.lineage, deadline_s=DEADLINE_S
+        )
+        if await look_up(client, [request], DEADLINE_S) == [None]:
             if resolution == "done":
                 raise OutboxError(
                     f"the ledger has no {type(request).__name__.lower()} with the id {request.id}, so entry "
@@ -89,5 +91,4 @@ class Reviews[Tx]:
                 f"the ledger has carried out {request.id}, so entry {entry.number} is not cancelled. Resolve it as "
                 "done, and refund it if it should not have been paid"
             )
-        paid = replace(entry, ledger_time=outcome.timestamp)
-        return EntryAnswer(paid, await as_paid(client, request, outcome, DEADLINE_S))
+        return (await answers_to(client, [(entry, request)], [outcome], DEADLINE_S))[0]

@@ -1,7 +1,7 @@
 """Sends a batch of entries to the ledger, each of which is the first that waits under its key.
 
-A sender holds no lock and no database connection while it waits for the ledger, except for a freeze. Two senders may
-send the same entry, because the ledger carries out each id once.
+A sender holds no lock and no database connection while it waits for the ledger. Two senders may send the same entry,
+because the ledger carries out each id once.
 """
 
 import time
@@ -16,22 +16,20 @@ from raftpay import (
     BooksRestored,
     ClientError,
     CreateTransferResult,
-    OperatorAction,
+    OperatorResult,
     Outcome,
     OutcomeUnknown,
     Rejected,
     Transaction,
-    TransactionOutcome,
     Transfer,
-    TransferFlag,
-    to_json,
 )
 from raftpay.outbox import statements
 from raftpay.outbox.binding import AnyClient, LedgerBinding
 from raftpay.outbox.dependencies import Blocker, find_blockers
-from raftpay.outbox.entries import Freeze, OutboxEntry, OutboxError, Request, State, transfers_in
+from raftpay.outbox.entries import GIVEN_UP, LOST, Freeze, OutboxEntry, OutboxError, Request, State, request_to_send
 from raftpay.outbox.names import REPEAT_WITH_OTHER_WORK, name_rows
 from raftpay.outbox.recording import BatchReport, EntryAnswer, Recorder
+from raftpay.outbox.records import is_completed_by_ledger, look_up
 from raftpay.outbox.store import OutboxStore, result_of
 from raftpay.outbox.tracing import linked_to
 
@@ -45,12 +43,6 @@ _METHODS: Final[dict[type, str]] = {
     Transfer: "create_transfers",
     Transaction: "create_transactions",
 }
-LOOKUPS: Final[dict[type, str]] = {
-    Account: "lookup_accounts",
-    Freeze: "lookup_accounts",
-    Transfer: "lookup_transfers",
-    Transaction: "lookup_transactions",
-}
 # Only these refusals say that nothing else has paid in the request's place, and that the request itself was right.
 _DECLINED: Final = frozenset(
     result.wire_name
@@ -62,7 +54,6 @@ _DECLINED: Final = frozenset(
         CreateTransferResult.CREDIT_ACCOUNT_FROZEN,
     )
 )
-_FROM_A_BALANCE: Final = int(TransferFlag.BALANCING_DEBIT | TransferFlag.BALANCING_CREDIT | TransferFlag.TAKE_REST)
 
 
 class ReadRows(Struct, frozen=True):
@@ -102,8 +93,8 @@ class _Round(Struct, frozen=True):
 async def create_all(client: AnyClient, requests: Sequence[Request], deadline_s: float) -> Sequence[Outcome[Any]]:
     """Send requests of one kind. Several freezes are not sent together, so pass those one at a time."""
     if isinstance(first := requests[0], Freeze):
-        action = OperatorAction.FREEZE if first.frozen else OperatorAction.UNFREEZE
-        outcome = client.operate(action, first.id, only=first.only, reason=first.reason, deadline_s=deadline_s)
+        details: Any = {"only": first.only, "reason": first.reason, "id": first.freeze_id}
+        outcome = client.operate(first.action, first.id, **details, deadline_s=deadline_s)
         return [await result_of(outcome)]
     create = getattr(client, _METHODS[type(first)])
     return list(await result_of(create(list(requests), deadline_s=deadline_s, sent_before=True)))
@@ -174,21 +165,19 @@ class Sender[Tx]:
         batches: dict[type, list[tuple[OutboxEntry, Request]]] = {kind: [] for kind in (*_METHODS, Freeze)}
         for entry in entries:
             try:
-                self._recorder.check_has_handler(entry)
+                self._recorder.try_handler_of(entry)
                 if answered := _try_answer_unsent(entry, read.needed[entry.number]):
                     answers.append(EntryAnswer(answered))
                 else:
-                    batches[type(request := entry.request)].append((entry, request))
+                    batches[type(request := request_to_send(entry))].append((entry, request))
             except Exception as error:  # noqa: BLE001 - one bad row must not stop the others
                 await self._fail([entry], error, round_)
-        for kind in _METHODS:
-            if batches[kind]:
-                answers += await self._send(batches[kind], round_)
+        for batch in (*(batches[kind] for kind in _METHODS), *([freeze] for freeze in batches[Freeze])):
+            if batch:
+                answers += await self._send(batch, round_)
         if not round_.report.unreached:
             on_answers()
         await self._recorder.record(answers, round_.lineage, round_.report)
-        for entry, freeze in batches[Freeze]:
-            await self._freeze(entry, freeze, round_)
 
     async def _writer(self, client: AnyClient, round_: _Round) -> AnyClient:
         return await self._binding.writer(client, round_.ledger_id, round_.lineage, deadline_s=round_.deadline_s)
@@ -197,12 +186,9 @@ class Sender[Tx]:
         entries, requests = zip(*batch, strict=True)
         client = None
         try:
-            client = await self._writer(self._binding.client, round_)
+            client = await self._writer(self._binding.client_for(requests[0]), round_)
             outcomes = await create_all(client, requests, round_.deadline_s)
-            return [
-                EntryAnswer(_with_outcome(entry, outcome), await as_paid(client, request, outcome, round_.deadline_s))
-                for entry, request, outcome in zip(entries, requests, outcomes, strict=True)
-            ]
+            return await answers_to(client, batch, outcomes, round_.deadline_s)
         except (ClientError, OutboxError) as error:
             cause = cause_of(error)
             concerns_all = not isinstance(cause, Rejected) or cause.code in ("token", "restored", "usage")
@@ -212,22 +198,6 @@ class Sender[Tx]:
         # One request can get the whole batch rejected, so find it by halving.
         middle = len(batch) // 2
         return await self._send(batch[:middle], round_) + await self._send(batch[middle:], round_)
-
-    async def _freeze(self, entry: OutboxEntry, freeze: Request, round_: _Round) -> None:
-        """A freeze has no id, so a second sender's copy could undo a later unfreeze. The row's lock prevents that."""
-        answered: list[OutboxEntry] = []
-        try:
-            controller = await self._writer(self._binding.require_controller(), round_)
-            async with self._store.transaction() as tx:
-                row = {"number": entry.number, "added_at": entry.added_at}
-                if await self._store.execute(tx, statements.LOCK, **row, lineage=round_.lineage):
-                    (outcome,) = await create_all(controller, [freeze], round_.deadline_s)
-                    entry = _with_outcome(entry, outcome)
-                    answered = await self._recorder.answer(tx, [EntryAnswer(entry)], round_.lineage, round_.report)
-        except Exception as error:  # noqa: BLE001 - a handler may raise anything
-            await self._fail([entry], cause_of(error), round_)
-        else:
-            round_.report.answered += answered
 
     async def _fail(self, entries: Sequence[OutboxEntry], error: Exception, round_: _Round) -> None:
         if isinstance(error, BooksRestored):
@@ -239,8 +209,11 @@ def _try_answer_unsent(entry: OutboxEntry, needed: State | None) -> OutboxEntry 
     """Return the answered entry if the ledger need not be asked, or else None."""
     if entry.kind in ("event", "undo"):
         return replace(entry, state="done")
-    if entry.result == "given_up":
-        return replace(entry, state="cancelled")
+    if entry.result in (GIVEN_UP, LOST):
+        return replace(entry, state="lost" if entry.result == LOST else "cancelled")
+    if entry.kind == "freeze" and entry.ledger_time:
+        # Only its handler has failed. The ledger would not recognise a freeze that version 1 has sent.
+        return _with_outcome(entry, Outcome(OperatorResult.DONE, entry.ledger_time))
     if entry.result == REPEAT_WITH_OTHER_WORK:
         return replace(entry, state="review")
     if needed == "done":
@@ -258,22 +231,24 @@ def _with_outcome(entry: OutboxEntry, outcome: Outcome[Any]) -> OutboxEntry:
     return replace(entry, state=state, result=result.wire_name, ledger_time=ledger_time, outcome=outcome)
 
 
-async def as_paid(client: AnyClient, request: Request, outcome: Outcome[Any], deadline_s: float) -> str | None:
-    """Return the request with the amounts that it moved, if they came from a balance. A repeat must move the same."""
-    if not outcome or not any(int(transfer.flags) & _FROM_A_BALANCE for transfer in transfers_in(request)):
-        return None
-    if isinstance(request, Transaction):
-        assert isinstance(outcome, TransactionOutcome)
-        legs = [_with_amount(leg, moved.amount) for leg, moved in zip(request.legs, outcome.legs, strict=True)]
-        return to_json(replace(request, legs=legs))
-    assert isinstance(request, Transfer)
-    (record,) = await result_of(client.lookup_transfers([request.id], read="linearizable", deadline_s=deadline_s))
-    if record is None:
-        raise OutcomeUnknown(f"{request.id} was made, but a recovery of the ledger has lost it since")
-    return to_json(_with_amount(request, record.amount))
-
-
-def _with_amount(transfer: Transfer, amount: int) -> Transfer:
-    if not int(transfer.flags) & _FROM_A_BALANCE:
-        return transfer
-    return replace(transfer, amount=amount, flags=int(transfer.flags) & ~_FROM_A_BALANCE)
+async def answers_to(
+    client: AnyClient,
+    batch: Sequence[tuple[OutboxEntry, Request]],
+    outcomes: Sequence[Outcome[Any]],
+    deadline_s: float,
+) -> list[EntryAnswer]:
+    """Return what to record for requests of one kind, with all that a repeat after a loss would need."""
+    answers = [EntryAnswer(_with_outcome(entry, outcome)) for (entry, _), outcome in zip(batch, outcomes, strict=True)]
+    # The outcome of a retry does not have the original's time.
+    incomplete = {
+        place: request
+        for place, ((_, request), outcome) in enumerate(zip(batch, outcomes, strict=True))
+        if outcome and (outcome.result.wire_name == "exists" or is_completed_by_ledger(request))
+    }
+    records = await look_up(client, list(incomplete.values()), deadline_s) if incomplete else []
+    for place, record in zip(incomplete, records, strict=True):
+        entry = answers[place].entry
+        if record is None:
+            raise OutcomeUnknown(f"{entry.request_id} was made, but a recovery of the ledger has lost it since")
+        answers[place] = EntryAnswer(replace(entry, ledger_time=record.time), record.as_paid)
+    return answers

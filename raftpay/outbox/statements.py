@@ -1,27 +1,30 @@
 """The outbox's tables, and all statements on them. They are written for PostgreSQL, and `for_sqlite` adapts them.
 
 The tables are a stored format, whose number is `VERSION`. Times are nanoseconds since 1970. A ledger's id and a lineage
-are hexadecimal text. `raftpay_outbox` has a row for each request, and for each handler of an event:
+are hexadecimal text. `raftpay_outbox` has a row for each request, for each handler of an event, and for each expiry
+that must be repeated after a loss (missing.py):
 
 | column | meaning |
 | --- | --- |
 | those of `ENTRY` | See OutboxEntry. `body` is what `to_json` returns, or a Freeze or a Change as JSON. |
-| name | Unique for a request: see names.py. It is NULL in a row of version 1, until a process has named that. |
+| name | Unique for a request or a freeze: see names.py. It is NULL in a row of version 1, until that is named. |
 | digest | Set when a request is pruned. It then stands for the body, which is empty. |
 | needs | The number of the entry that must be done first. |
 | due_at | When a worker may take the row. It is NULL if the row is answered, or parked behind another. |
 | behind | The number of the row behind which this one is parked, if that makes its account or its target. |
 | is_blocking | Rows may be parked behind this one, so whoever answers it must wake them. |
 | answered_at | When the row stopped waiting. |
-| as_paid | The request with fixed amounts, if its own amounts came from a balance. |
+| as_paid | The request as the ledger has recorded it, if that has filled in an account, an amount or a date. |
 | traceparent | The span that added the request, as in the W3C header of that name. It is NULL if there was none. |
 | sequence | The event's place in the ledger's order. |
 | lineage | Set after a loss. Only what the ledger of this lineage says about the row may be recorded. |
 | is_missing | The ledger carried it out before a loss, and it has not been seen there since. |
+| repeated_at | When the ledger carried it out again after a loss. `ledger_time` keeps the original order. |
 
 `raftpay_state` has a single row, which `OutboxState` in store.py describes. `raftpay_subscription` has a row for each
-handler of events and each kind that it wants. Version 1 lacks that table, and the columns `name`, `digest`, `behind`
-and `stalled`. A migration only adds them, and the first process of version 2 that sends anything raises the number.
+handler of events and each kind that it wants, with the time when that was added. Version 1 lacks that table, and the
+columns `name`, `digest`, `behind`, `repeated_at`, `stalled`, `sender` and `decision`. A migration only adds them, and
+the first process of version 2 that sends anything raises the number.
 
 A transaction that writes does so in its first statement, because SQLite cannot wait for a lock that it needs later.
 A list is passed as the JSON parameter `rows`, so that each statement has one text, and the database can keep its plan.
@@ -56,6 +59,7 @@ _IS_SERIALIZABLE: Final = "current_setting('transaction_isolation') = 'serializa
 # The first waiting row of the key in `v`. With `=`, PostgreSQL may choose the primary key, and pass all answered rows.
 _FIRST_OF_KEY: Final = """SELECT e.number FROM raftpay_outbox e
     WHERE e.answered_at IS NULL AND e.key BETWEEN v.value ->> 1 AND v.value ->> 1 ORDER BY e.key, e.number LIMIT 1"""
+_BOOKED_AT: Final = "COALESCE(repeated_at, ledger_time)"
 # Only one transaction can move a row out of 'waiting', and only that one runs its handler.
 _MAY_ANSWER: Final = "state = 'waiting' AND COALESCE(lineage, :lineage) = :lineage"
 _NEW: Final = "added_at, due_at, state, result, error, attempts, is_blocking, is_missing"
@@ -77,7 +81,7 @@ LIMIT_LOCK_WAITS: Final = "SELECT set_config('lock_timeout', :milliseconds, TRUE
 # The state.
 
 STATE: Final = """SELECT version, ledger_id, lineage, compared_lineage, ancestry, pause, cursor, forks, pruned_until,
-    COALESCE(stalled, '') FROM raftpay_state"""
+    COALESCE(stalled, ''), COALESCE(sender, ''), COALESCE(decision, '') FROM raftpay_state"""
 # A process of an earlier version sends nothing from then on.
 RAISE_VERSION: Final = f"UPDATE raftpay_state SET version = {VERSION} WHERE version < {VERSION}"
 CREATE_STATE: Final = f"""INSERT INTO raftpay_state
@@ -85,7 +89,7 @@ CREATE_STATE: Final = f"""INSERT INTO raftpay_state
     VALUES (1, {VERSION}, :ledger_id, :lineage, :lineage, :ancestry, '', :cursor, '[]', 0)
     ON CONFLICT DO NOTHING RETURNING id"""
 FORGET_OTHER_LEDGER: Final = """UPDATE raftpay_outbox
-    SET lineage = NULL, sequence = NULL, ledger_time = 0, is_missing = FALSE
+    SET lineage = NULL, sequence = NULL, ledger_time = 0, repeated_at = NULL, is_missing = FALSE
     WHERE lineage IS NOT NULL OR ledger_time > 0"""
 
 # Adding and naming.
@@ -152,8 +156,6 @@ FAIL: Final = f"""UPDATE raftpay_outbox
         due_at = {_NOW} + CAST(v.value ->> 4 AS BIGINT), error = :error, attempts = attempts + 1
     FROM (SELECT value FROM {_ROWS}) v WHERE {_IS_LISTED_AND_UNLOCKED} AND {_IS_SAME_ROW} AND {_MAY_ANSWER}
     RETURNING number"""
-LOCK: Final = f"""UPDATE raftpay_outbox SET attempts = attempts
-    WHERE number = :number AND added_at = :added_at AND {_MAY_ANSWER} RETURNING number"""
 PROBE: Final = "SELECT 1"
 
 # The worker's queue. A row that must wait for another is parked, so that no claim has to pass it again.
@@ -195,19 +197,19 @@ RESOLVE: Final = f"""UPDATE raftpay_outbox
 PRUNABLE: Final = f"""SELECT number, kind, CASE WHEN kind = 'request' THEN body END FROM raftpay_outbox
     WHERE {IS_PRUNABLE} AND answered_at < {_NOW} - :keep AND NOT is_missing AND NOT ({IS_UNNAMED})
     ORDER BY answered_at LIMIT :limit"""
-DELETE: Final = f"DELETE FROM raftpay_outbox WHERE {_IS_LISTED_AND_UNLOCKED} AND NOT is_missing RETURNING ledger_time"
+DELETE: Final = f"DELETE FROM raftpay_outbox WHERE {_IS_LISTED_AND_UNLOCKED} AND NOT is_missing RETURNING {_BOOKED_AT}"
 SHRINK: Final = f"""UPDATE raftpay_outbox
     SET digest = v.value ->> 1, body = '', data = 'null', as_paid = NULL, traceparent = NULL, lineage = NULL
     FROM (SELECT value FROM {_ROWS}) v WHERE {_IS_LISTED_AND_UNLOCKED} AND number = {_NUMBER} AND NOT is_missing
-    RETURNING ledger_time"""
+    RETURNING {_BOOKED_AT}"""
 NOTE_PRUNED: Final = "UPDATE raftpay_state SET pruned_until = :time WHERE pruned_until < :time"
 
 # Events. The statements on subscriptions take pairs of a handler and a kind.
 
 _IS_PAIR: Final = "s.handler = v.value ->> 0 AND s.kind = v.value ->> 1"
-SUBSCRIPTIONS: Final = "SELECT handler, kind FROM raftpay_subscription"
-SUBSCRIBE: Final = f"""INSERT INTO raftpay_subscription (handler, kind)
-    SELECT v.value ->> 0, v.value ->> 1 FROM {_ROWS} v
+SUBSCRIPTIONS: Final = "SELECT handler, kind, added_at FROM raftpay_subscription"
+SUBSCRIBE: Final = f"""INSERT INTO raftpay_subscription (handler, kind, added_at)
+    SELECT v.value ->> 0, v.value ->> 1, {_NOW} FROM {_ROWS} v
     WHERE NOT EXISTS (SELECT 1 FROM raftpay_subscription s WHERE {_IS_PAIR})
     ON CONFLICT DO NOTHING RETURNING handler"""
 UNSUBSCRIBE: Final = f"""DELETE FROM raftpay_subscription AS s
@@ -221,6 +223,10 @@ ADD_EVENTS: Final = f"""INSERT INTO raftpay_outbox (key, kind, request_id, body,
     SELECT v.value ->> 1, 'event', v.value ->> 2, v.value ->> 3, v.value ->> 4, 'null', {_NUMBER},
         CAST(v.value ->> 5 AS BIGINT), {_NEW_VALUES}
     FROM {_ROWS} v ORDER BY {_NUMBER}"""
+_IS_KEPT_EVENT: Final = "kind = 'event' AND state <> 'lost' AND sequence IS NOT NULL"
+# Of the events that no loss has taken, a later one has a higher number.
+KEPT_EVENTS: Final = f"""SELECT number, sequence, ledger_time, handler FROM raftpay_outbox
+    WHERE {_IS_KEPT_EVENT} AND number > :number AND sequence > :sequence ORDER BY number LIMIT :limit"""
 _IS_LOST_EVENT: Final = "kind = 'event' AND sequence > :sequence"
 DROP_EVENTS: Final = f"""UPDATE raftpay_outbox SET state = 'lost', error = '', answered_at = {_NOW}, due_at = NULL
     WHERE {_IS_LOST_EVENT} AND state = :state"""
@@ -233,31 +239,55 @@ WAKE_ALL: Final = "UPDATE raftpay_outbox SET due_at = added_at WHERE answered_at
 
 BEGIN_PAUSE: Final = "UPDATE raftpay_state SET pause = :pause WHERE lineage = :known AND pause = ''"
 EXPLAIN_PAUSE: Final = "UPDATE raftpay_state SET pause = :pause WHERE lineage = :known AND pause <> ''"
+NAME_SENDER: Final = "UPDATE raftpay_state SET sender = :sender WHERE sender IS NULL"
 BEGIN_COMPARISON: Final = """UPDATE raftpay_state SET compared_lineage = :lineage
     WHERE compared_lineage = :compared AND lineage = :known AND pause <> '' RETURNING id"""
 # From here on, a stalled sender cannot record an answer of the old ledger, which the comparison would not see.
 FENCE: Final = "UPDATE raftpay_outbox SET lineage = :lineage WHERE answered_at IS NULL OR is_missing"
-_WAS_PAID_SINCE: Final = "ledger_time > :since AND state IN ('waiting', 'done') AND digest IS NULL"
-# Of the freezes and unfreezes of an account, only the last should still be in effect.
+_IS_GIVEN_UP: Final = "result IN ('given_up', 'lost')"
+# A freeze keeps its original time when it comes back, so its time does not say whether a later loss includes it.
 SUSPECT: Final = f"""UPDATE raftpay_outbox SET is_missing = TRUE, lineage = :lineage
-    WHERE {_WAS_PAID_SINCE} AND (kind = 'request' OR number IN (
-        SELECT max(number) FROM raftpay_outbox WHERE kind = 'freeze' AND {_WAS_PAID_SINCE} GROUP BY request_id))"""
-MISSING: Final = f"""SELECT {ENTRY}, as_paid FROM raftpay_outbox
-    WHERE is_missing AND (ledger_time, number) > (:time, :number) ORDER BY ledger_time, number LIMIT :limit"""
-COUNT_MISSING: Final = "SELECT count(*) FROM raftpay_outbox WHERE is_missing"
-FOUND: Final = f"""UPDATE raftpay_outbox SET is_missing = FALSE, ledger_time = CAST(v.value ->> 1 AS BIGINT)
+    WHERE ({_BOOKED_AT} > :since OR (kind = 'freeze' AND name IS NOT NULL AND ledger_time > 0))
+        AND kind IN ('request', 'freeze', 'expiry') AND state IN ('waiting', 'done')
+        AND NOT {_IS_GIVEN_UP} AND digest IS NULL"""
+LOST_ENTRY: Final = f"{ENTRY}, as_paid, needs, {_BOOKED_AT}"
+MISSING: Final = f"""SELECT {LOST_ENTRY} FROM raftpay_outbox
+    WHERE is_missing AND (ledger_time, number) > (:time, :number) AND ledger_time <= :until
+    ORDER BY ledger_time, number LIMIT :limit"""
+FIRST_MISSING: Final = "SELECT min(ledger_time) FROM raftpay_outbox WHERE is_missing"
+FIRST_MISSING_IDS: Final = """SELECT request_id, count(*) OVER () FROM raftpay_outbox
+    WHERE is_missing AND kind <> 'expiry' ORDER BY ledger_time, number LIMIT :limit"""
+UNNAMED_FREEZE: Final = "SELECT 1 FROM raftpay_outbox WHERE is_missing AND kind = 'freeze' AND name IS NULL LIMIT 1"
+FOUND: Final = f"""UPDATE raftpay_outbox
+    SET is_missing = FALSE, repeated_at = NULLIF(CAST(v.value ->> 1 AS BIGINT), ledger_time)
     FROM (SELECT value FROM {_ROWS}) v
     WHERE {_IS_LISTED} AND number = {_NUMBER} AND is_missing AND lineage = :lineage"""
-AT_RISK: Final = f"""SELECT {ENTRY}, needs, is_missing FROM raftpay_outbox
-    WHERE number > :number AND kind IN ('request', 'freeze') AND (state = 'waiting' OR lineage = :lineage)
-    ORDER BY number LIMIT :limit"""
-# Another process may have ended the pause, and paid a row since it was looked up. The lock keeps the pause as it is.
-HOLD_PAUSE: Final = """UPDATE raftpay_state SET pause = pause
-    WHERE pause <> '' AND compared_lineage = :lineage RETURNING id"""
-# A sender later answers the row as cancelled, and runs its handler.
-GIVE_UP_WAITING: Final = f"""UPDATE raftpay_outbox SET result = 'given_up', is_missing = FALSE, ledger_time = 0
-    WHERE {_IS_LISTED} AND state = 'waiting'"""
-GIVE_UP_DONE: Final = """UPDATE raftpay_outbox SET state = 'lost', is_missing = FALSE
-    WHERE number = :number AND state = 'done' AND is_missing RETURNING number"""
-RESUME: Final = """UPDATE raftpay_state SET pause = '', lineage = :lineage, ancestry = :ancestry
-    WHERE compared_lineage = :lineage AND NOT EXISTS (SELECT 1 FROM raftpay_outbox WHERE is_missing) RETURNING id"""
+NEWEST_PRUNED: Final = f"""SELECT request_id, {_BOOKED_AT} FROM raftpay_outbox
+    WHERE digest IS NOT NULL AND state = 'done' AND name = request_id ORDER BY number DESC LIMIT 1"""
+# Another process may have ended the pause. The lock keeps it as it is.
+_IS_PAUSED: Final = f"EXISTS (SELECT 1 FROM raftpay_state WHERE pause <> '' AND compared_lineage = :lineage {_LOCKED})"
+ADD_EXPIRIES: Final = f"""INSERT INTO raftpay_outbox (name, key, kind, request_id, body, handler, data, ledger_time,
+        lineage, added_at, answered_at, state, result, error, attempts, is_blocking, is_missing)
+    SELECT 'expiry ' || (v.value ->> 1), v.value ->> 2, 'expiry', v.value ->> 1, v.value ->> 2, '', 'null', {_NUMBER},
+        CAST(:lineage AS TEXT), {_NOW}, {_NOW}, 'done', '', '', 0, FALSE, TRUE
+    FROM {_ROWS} v WHERE {_IS_PAUSED} ON CONFLICT (name) DO NOTHING"""
+DROP_EXPIRIES: Final = """DELETE FROM raftpay_outbox
+    WHERE is_missing AND kind = 'expiry' AND ledger_time > :time RETURNING number"""
+DECIDE: Final = """UPDATE raftpay_state SET decision = :new
+    WHERE pause <> '' AND compared_lineage = :lineage AND COALESCE(decision, '') = :old RETURNING id"""
+WAITING_OR_GONE: Final = f"""SELECT {LOST_ENTRY} FROM raftpay_outbox
+    WHERE kind IN ('request', 'freeze') AND NOT is_missing AND (state = 'waiting'
+        OR (state = 'review' AND result = 'set_aside' AND lineage = :lineage)
+        OR ((state = 'lost' OR {_IS_GIVEN_UP}) AND (lineage = :lineage OR {_BOOKED_AT} > :since)))"""
+DONE_AMONG: Final = f"""SELECT request_id FROM raftpay_outbox
+    WHERE name {_AMONG}SELECT v.value ->> 0 FROM {_ROWS} v)) AND state = 'done'"""
+# The row waits until its handler has been told.
+GIVE_UP: Final = f"""UPDATE raftpay_outbox
+    SET state = 'waiting', result = v.value ->> 1, is_missing = FALSE, lineage = :lineage, answered_at = NULL,
+        due_at = CASE WHEN state = 'done' THEN {_NOW} ELSE due_at END
+    FROM (SELECT value FROM {_ROWS}) v WHERE {_IS_LISTED} AND number = {_NUMBER} AND {_IS_PAUSED}
+        AND (state = 'waiting' OR is_missing) AND NOT {_IS_GIVEN_UP}
+    RETURNING number, result"""
+RESUME: Final = """UPDATE raftpay_state SET pause = '', lineage = :lineage, ancestry = :ancestry, decision = NULL
+    WHERE compared_lineage = :lineage AND COALESCE(decision, '') = :decision
+        AND NOT EXISTS (SELECT 1 FROM raftpay_outbox WHERE is_missing)"""

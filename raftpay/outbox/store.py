@@ -63,6 +63,8 @@ class OutboxState(Struct, frozen=True):
     forks: the losses that the reader of events has seen as JSON, each with its last surviving cursor and sequence.
     pruned_until: the latest ledger time of any pruned row.
     stalled: why no events are copied, or "".
+    sender: the random name under which this outbox takes turns with others after a loss, or "" before the first.
+    decision: what `resolve_loss` has been told during this pause as JSON (giving_up.py), or "".
     """
 
     version: int
@@ -75,6 +77,8 @@ class OutboxState(Struct, frozen=True):
     forks: str
     pruned_until: int
     stalled: str
+    sender: str
+    decision: str
 
 
 async def result_of[T](value: T | Awaitable[T]) -> T:

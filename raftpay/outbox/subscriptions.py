@@ -60,7 +60,7 @@ class Subscriptions[Tx]:
     async def renew(self) -> list[str]:
         """Store this process's subscriptions, and return the stored ones that it lacks, as text for a message."""
         own = self._handlers.pairs
-        stored = {(name, kind) for name, kind in await self._store.run(statements.SUBSCRIPTIONS)}
+        stored = {(name, kind) for name, kind, _ in await self._store.run(statements.SUBSCRIPTIONS)}
         if not stored.issuperset(own):
             await self._store.run(statements.SUBSCRIBE, rows=own)
         return [f"{name} for {kind}" for name, kind in sorted(stored.difference(own))]

@@ -32,6 +32,7 @@ def deploy(tmp_path, target, monkeypatch):
     monkeypatch.setattr("raftpay.recovery.failover.standby._INTERVAL_S", 0.02)
     monkeypatch.setattr("raftpay.recovery.failover.fence._INTERVAL_S", 0.02)
     monkeypatch.setattr("raftpay.outbox.worker._CHECK_S", 0.1)
+    monkeypatch.setattr("raftpay.server.operations.repeat_turns.GATHER_S", 0.3)
     with background_loop() as loop, ExitStack() as stack:
 
         def new_site(name, settings):
@@ -155,6 +156,19 @@ def recover_from_snapshots(site, shop):
     return site, lost
 
 
+def recover_from_snapshots_that_ran(site, shop):
+    copies = site.snapshot_volumes()
+    lost = shop.sell("lost")
+    shop.stop_worker()
+    site.stop_old_cluster()
+    site.start_from(copies)
+    assert shop.outbox.wait(shop.add(Transfer("later", FLOAT, "supplier", 1)), 60).state == "done"
+    site.recover("--rolled-back", *site.stop_old_cluster())
+    site.start_and_open()
+    shop.start_worker()
+    return site, lost
+
+
 def fail_over(site, shop):
     lost = lose_backup_tail(site, shop)
     site.stop()
@@ -187,6 +201,7 @@ def long(*values):
         long(restore_on_each_host, {}),
         long(recover_from_a_lagging_disk, {"has_backup": False}),
         long(recover_from_snapshots, {"has_backup": False}),
+        long(recover_from_snapshots_that_ran, {"has_backup": False}),
         long(fail_over, {"has_standby": True}),
         long(open_standby_without_target, {"has_standby": True}),
     ],
@@ -207,20 +222,20 @@ def test_the_outbox_repeats_what_was_lost_by_accident_once_writes_are_admitted(d
 
 
 @pytest.mark.long
-def test_a_lost_freeze_of_one_direction_is_repeated_unless_it_would_lift_another(deploy):
+def test_a_lost_freeze_of_one_direction_is_repeated_and_lifts_no_other(deploy):
     site, shop = deploy()
     site.cut_off_backup()
     shop.pay(Freeze(FLOAT, only="debits", reason="review"), Freeze("supplier", only="credits"))
     restore(site)
     with site.client() as client:
         assert client.operate("freeze", "supplier", reason="court order")
-
+    wait_until(lambda: shop.outbox.health().pause, "the outbox pauses")
     site.admit()
 
-    shop.wait_for_pause("it would lift another")
+    wait_until(lambda: not shop.outbox.health().pause, "the outbox goes on")
     with site.client() as client:
         freezes = [(one.freeze_only, one.freeze_reason) for one in client.lookup_accounts([FLOAT, "supplier"])]
-    assert (freezes, shop.missing()) == ([("debits", "review"), ("", "court order")], ["supplier"])
+    assert freezes == [("debits", "review"), ("", "court order")]
 
 
 @pytest.mark.long

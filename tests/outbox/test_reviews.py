@@ -46,7 +46,7 @@ def test_a_resolution_that_the_ledger_contradicts_is_refused(app, ledger):
         resolve(app, unsent, "done")
 
     assert (resolve(app, paid, "done").ledger_time > 0, resolve(app, unsent, "cancelled").state) == (True, "cancelled")
-    assert app.sql("SELECT as_paid FROM raftpay_outbox WHERE state = 'done'")[0].endswith('"amount":"100"}')
+    assert app.sql("SELECT as_paid FROM raftpay_outbox WHERE state = 'done'")[0].count('"amount":"100"')
     assert ledger.lookup_transfers(["unsent"]) == [None]
 
 

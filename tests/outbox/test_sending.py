@@ -5,7 +5,17 @@ from decimal import Decimal
 
 import pytest
 
-from raftpay import Account, AccountFlag, Condition, OperatorAction, Rejected, Transaction, Transfer, TransferFlag
+from raftpay import (
+    Account,
+    AccountFlag,
+    Condition,
+    OperatorAction,
+    Rejected,
+    Transaction,
+    Transfer,
+    TransferFlag,
+    from_json,
+)
 from raftpay.outbox import Freeze, OutboxError
 from raftpay.outbox.sending import BATCH
 
@@ -244,8 +254,8 @@ def test_an_amount_that_came_from_a_balance_is_stored_for_a_repeat(app):
 
     some, rest, fixed = app.sql("SELECT as_paid FROM raftpay_outbox ORDER BY number")
 
-    assert some.endswith('"amount":"30"}')
-    assert rest.endswith('"amount":"60"}]}')
+    assert from_json(some).amount == 30
+    assert from_json(rest).legs[1].amount == 60
     assert fixed is None
 
 

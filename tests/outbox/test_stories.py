@@ -1,6 +1,7 @@
 """The outbox agrees with its naive model, and the stories notice when it lacks a guard. stories/ has both."""
 
 import contextlib
+from collections import Counter
 from itertools import count
 
 import pytest
@@ -14,6 +15,7 @@ from tests.outbox.application import ADAPTERS
 from tests.outbox.postgres import new_database
 from tests.outbox.stories import judge
 from tests.outbox.stories.judge import faults_of
+from tests.outbox.stories.losses import loss_faults_of
 from tests.outbox.stories.stages import LocalStage, RealStage
 
 _NUMBERS = count()
@@ -66,6 +68,20 @@ GUARDS = {
 def test_the_outbox_agrees_with_the_model(adapter, seeds, tmp_path):
     with contextlib.closing(LocalStage(adapter, tmp_path)) as stage:
         assert {seed: faults for seed in seeds if (faults := faults_of(seed, stage))} == {}
+
+
+@pytest.mark.parametrize("adapter", ADAPTERS)
+def test_the_outboxes_and_reconcile_leave_the_same_ledger(adapter, tmp_path):
+    assert loss_faults_of(2, adapter, tmp_path, Counter()) == []
+
+
+@pytest.mark.medium
+def test_the_stories_of_losses_reach_every_situation(tmp_path):
+    seen = Counter()
+
+    faults = {seed: faults for seed in range(100, 125) if (faults := loss_faults_of(seed, "blocking", tmp_path, seen))}
+
+    assert (faults, len(+seen)) == ({}, 10)
 
 
 @pytest.mark.parametrize("adapter", [pytest.param("async", marks=pytest.mark.medium), "blocking", "django"])

@@ -86,7 +86,6 @@ def finish_step(db, entry):
     Order.objects.filter(id=entry.data["order"], state=waiting).update(state=state)
 
 
-@outbox.on_lost
 def review_lost_step(db, entry):
     if entry.data:
         Order.objects.filter(id=entry.data["order"]).update(state="review")

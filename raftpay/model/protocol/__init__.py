@@ -34,7 +34,7 @@ from raftpay.model.protocol.recovery import LineageInfo as LineageInfo
 from raftpay.model.protocol.recovery import LossInfo as LossInfo
 from raftpay.model.protocol.recovery import Opening as Opening
 from raftpay.model.protocol.recovery import Predecessor as Predecessor
-from raftpay.model.protocol.recovery import RejoinState
+from raftpay.model.protocol.recovery import RejoinState, Turn
 from raftpay.model.protocol.recovery import ShippingInfo as ShippingInfo
 from raftpay.model.protocol.recovery import Welcome as Welcome
 from raftpay.model.protocol.relays import RelayReply
@@ -67,6 +67,7 @@ from raftpay.model.protocol.requests import HistoryRequest as HistoryRequest
 from raftpay.model.protocol.requests import HoldsRequest as HoldsRequest
 from raftpay.model.protocol.requests import LineageRequest as LineageRequest
 from raftpay.model.protocol.requests import LookupRequest as LookupRequest
+from raftpay.model.protocol.requests import LostRequests as LostRequests
 from raftpay.model.protocol.requests import MemberName as MemberName
 from raftpay.model.protocol.requests import NewAccess as NewAccess
 from raftpay.model.protocol.requests import NewAccounts as NewAccounts
@@ -92,6 +93,7 @@ from raftpay.model.protocol.requests import SteerRelayRequest as SteerRelayReque
 from raftpay.model.protocol.requests import TakeOver as TakeOver
 from raftpay.model.protocol.requests import Token as Token
 from raftpay.model.protocol.requests import TransfersRequest as TransfersRequest
+from raftpay.model.protocol.requests import TurnRequest as TurnRequest
 from raftpay.model.protocol.requests import ValueDatesRequest as ValueDatesRequest
 from raftpay.model.protocol.requests import WaivedLoss as WaivedLoss
 from raftpay.model.protocol.status import ExpiringClient as ExpiringClient
@@ -338,6 +340,17 @@ class Operations:
         Role.ADMIN,
         "Brings back lost events. Needs all other roles too.",
         look_at=None,
+    )
+    repeat_lost = Write(
+        LostRequests,
+        tuple[int, bytes],
+        Role.READER,
+        "Brings back the caller's own lost requests, up to the first refusal. Needs the role that they need.",
+        look_at=None,
+    )
+    # This changes nothing in the ledger. As a Write, it is sent to the leader.
+    repeat_turn = Write(
+        TurnRequest, Turn, Role.PAYER, "Asks whether other senders have earlier lost requests left.", look_at=None
     )
     admit_writes = Write(Request, WriteReply, Role.ADMIN, "Lets payers write again after a loss.", look_at=None)
     end_synchronous_backup = Write(Request, WriteReply, Role.ADMIN, "Makes the backup asynchronous.", look_at=None)

@@ -277,6 +277,35 @@ class WaivedLoss(Request, frozen=True):
     reason: Annotated[str, Meta(min_length=1, max_length=WAIVER_REASON_LENGTH_MAX)]
 
 
+class LostRequests(Request, frozen=True):
+    """A sender's own requests that a recovery has lost. Only one of the lists after `times` may have items.
+
+    times: when the old ledger carried out each of them.
+    expiries: holds to expire, each as the id of the transfer that set its deadline, and the id of the hold.
+    given_up: the ids of payments that must never be made. The ledger spends them, unless it has those payments.
+    """
+
+    times: Annotated[list[Unsigned], Meta(min_length=1, max_length=BATCH_ITEMS_MAX)]
+    accounts: list[Account] = []
+    transfers: list[Transfer] = []
+    transactions: list[Transaction] = []
+    freezes: list[OperateRequest] = []
+    expiries: list[tuple[str, str]] = []
+    given_up: list[str] = []
+
+
+class TurnRequest(Request, frozen=True):
+    """Says when the sender's next lost request was made, or 2**63 - 1 if it has none left.
+
+    sender: a name that all processes of one sender share, and that no other sender has.
+    waits: if the turn is not due, the leader holds its reply back for up to half a second.
+    """
+
+    sender: Annotated[str, Meta(min_length=1, max_length=ID_LENGTH_MAX)]
+    next_time: Unsigned
+    waits: bool = False
+
+
 class SkippedIds(Request, frozen=True):
     """Lists the ids of lost requests that `raftpay reconcile` must skip. A final * in an id matches any suffix."""
 

@@ -9,7 +9,7 @@ class EntryRow(models.Model):
     key, kind, request_id, body, handler, data, state, result, error = (models.TextField() for _ in range(9))
     attempts, added_at, ledger_time = (models.BigIntegerField() for _ in range(3))
     is_blocking, is_missing = (models.BooleanField() for _ in range(2))
-    due_at, answered_at, needs, sequence, behind = (models.BigIntegerField(null=True) for _ in range(5))
+    due_at, answered_at, needs, sequence, behind, repeated_at = (models.BigIntegerField(null=True) for _ in range(6))
     lineage, as_paid, traceparent, name, digest = (models.TextField(null=True) for _ in range(5))
 
     class Meta:
@@ -36,7 +36,7 @@ class StateRow(models.Model):
     version = models.IntegerField()
     ledger_id, lineage, compared_lineage, ancestry, pause, cursor, forks = (models.TextField() for _ in range(7))
     pruned_until = models.BigIntegerField()
-    stalled = models.TextField(null=True)
+    stalled, sender, decision = (models.TextField(null=True) for _ in range(3))
 
     class Meta:
         db_table = "raftpay_state"
@@ -45,6 +45,7 @@ class StateRow(models.Model):
 class SubscriptionRow(models.Model):
     pk = models.CompositePrimaryKey("handler", "kind")
     handler, kind = (models.TextField() for _ in range(2))
+    added_at = models.BigIntegerField()
 
     class Meta:
         db_table = "raftpay_subscription"

@@ -31,7 +31,7 @@ def add_tables(metadata: MetaData) -> None:
         *required(Text, "key", "kind", "request_id", "body", "handler", "data", "state", "result", "error"),
         *required(BigInteger, "attempts", "added_at", "ledger_time"),
         *required(Boolean, "is_blocking", "is_missing"),
-        *(Column(name, BigInteger) for name in ("due_at", "answered_at", "needs", "sequence", "behind")),
+        *(Column(name, BigInteger) for name in ("due_at", "answered_at", "needs", "sequence", "behind", "repeated_at")),
         *(Column(name, Text) for name in ("lineage", "as_paid", "traceparent", "name", "digest")),
         Index("raftpay_outbox_name", "name", unique=True),
         index("due", "due_at", where="due_at IS NOT NULL"),
@@ -51,9 +51,14 @@ def add_tables(metadata: MetaData) -> None:
         *required(Integer, "version"),
         *required(Text, "ledger_id", "lineage", "compared_lineage", "ancestry", "pause", "cursor", "forks"),
         *required(BigInteger, "pruned_until"),
-        Column("stalled", Text),
+        *(Column(name, Text) for name in ("stalled", "sender", "decision")),
     )
-    Table("raftpay_subscription", metadata, *(Column(name, Text, primary_key=True) for name in ("handler", "kind")))
+    Table(
+        "raftpay_subscription",
+        metadata,
+        *(Column(name, Text, primary_key=True) for name in ("handler", "kind")),
+        *required(BigInteger, "added_at"),
+    )
 
 
 def entries_table(metadata: MetaData | None) -> Table:

@@ -68,7 +68,7 @@ class MistakeFilter:
             return finding
         if not self.is_named:
             return _withhold(finding, "It may be what the restore was meant to undo", "see --mistake and --no-mistake")
-        blame = self._tracer.trace(then, then.transaction_id, has_moved_money=finding.fate is not TransferFate.NOTHING)
+        blame = self._tracer.trace(then, then.transaction_id)
         if not blame.cause:
             return finding
         if not blame.is_mistake:

@@ -60,22 +60,22 @@ class Quotas:
 
     def try_pass(self, write: QueuedWrite) -> bool:
         """Let the write pass if there is room even if each of its items is new. After False, `check` decides."""
-        quota = self._quota_of(write.request)
+        quota = self._quota_of(write.request.as_asked)
         if quota is None:
             return True
-        if self._used(quota) + quota.reserved + write.request.item_count > quota.limit:
+        if self._used(quota) + quota.reserved + write.request.as_asked.item_count > quota.limit:
             return False
-        quota.reserve(write, write.request.item_count)
+        quota.reserve(write, write.request.as_asked.item_count)
         return True
 
     def check(self, write: QueuedWrite) -> Slices[None]:
         """Count what is new in a write near a quota, which may read the disk."""
-        quota = self._quota_of(write.request)
+        quota = self._quota_of(write.request.as_asked)
         assert quota is not None
         # If this write is a retry, its first attempt may commit during the lookups. Its ids then count both as used and
         # as new. So a refusal is final only if there was no room before the lookups either.
         used_before = self._used(quota)
-        added = yield from self._count_new(write.request)
+        added = yield from self._count_new(write.request.as_asked)
         used = self._used(quota)
         if not added:
             return

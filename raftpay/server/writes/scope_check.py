@@ -197,7 +197,7 @@ class ScopeCheck:
         call = write.call
         missing_accounts = set[str]()
         complaint = yield from write_violation(
-            self._ledger, write.request, call.caller.name, write.prefix, missing_accounts
+            self._ledger, write.request.as_asked, call.caller.name, write.prefix, missing_accounts
         )
         write.missing_accounts = frozenset(missing_accounts)
         if complaint:

@@ -141,7 +141,12 @@ def test_mistakes_are_recorded_before_anything_comes_back(run_cluster, tmp_path,
         (loss,) = live.losses()
         assert (loss.omission, loss.mistakes, loss.skipped) == ("deliberate", ("ot*",), ())
         assert "Something was left out on purpose" in live.status()[1]["loss_open"]
-        assert_usage_error(live.run(*command), "An earlier run has named mistakes (ot*)")
+        # A later run leaves the mistake out, whatever it names.
+        for options in ([], ["--no-mistake"], ["--mistake=out"]):
+            live.run(*command, *options)
+            with Client(live.addresses) as client:
+                assert client.lookup_transfers(["other"]) == [None]
+                assert client.lookup_transfers(["out"]) != [None]
 
     after_disasters(run_cluster, tmp_path, monkeypatch, check, LOST)
 

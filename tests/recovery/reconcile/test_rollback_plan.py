@@ -24,3 +24,12 @@ def test_a_forked_ledger_is_complete_only_until_the_last_payment_of_both_sides(t
 
     assert plan.complete_until == time_of(3)
     assert (plan.shared_end is not None) == rewinds
+
+
+def test_with_one_side_and_no_backup_the_loss_may_have_begun_at_any_time(tmp_path):
+    """The nodes may have run since the rollback, so the end of their log shows nothing."""
+    paths = [write_disk(tmp_path / name, "11133|") for name in ("n1", "n2")]
+
+    plan = make_rollback_plan(paths, SIZES, identity=None, backup_urls=[])
+
+    assert (plan.complete_until, plan.shared_end) == (0, (0, 0))

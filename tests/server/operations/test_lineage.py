@@ -5,7 +5,7 @@ from msgspec import convert
 
 from raftpay.model import Access
 from raftpay.model.protocol import LineageInfo, Role
-from raftpay.model.protocol.recovery import MISTAKE_MARK
+from raftpay.model.protocol.recovery import ACCOUNT_MARK, MISTAKE_MARK
 from raftpay.server.rpc.callers import known_client
 from tests.harness.lone_node import OLD, OWN
 from tests.harness.tables import table
@@ -74,3 +74,16 @@ def test_a_limited_caller_learns_only_the_names_that_concern_it(after_loss, conc
 
     assert loss.skipped == loss.mistakes == (*names, "s*", "shop:till")
     assert (loss.closed_by, loss.reason) == ("", "")
+
+
+def test_a_limited_caller_is_not_told_of_a_strangers_account(service):
+    service.ask("open_books").assert_is("ok")
+    marked = [
+        *(ACCOUNT_MARK + name for name in ("lost", "cu*")),
+        *(MISTAKE_MARK + name for name in ("ann", "lost", "cu*")),
+    ]
+    service.ask("skip_lost", OLD, marked).assert_is("ok")
+    shop = service.grant(Access("shop", "payer", accounts="shop:"))
+
+    assert ask(service, "ann", "lost", "cu:1", by=shop).losses[0].mistakes == ()
+    assert ask(service).losses[0].mistakes == ("ann", "cu*", "lost")

@@ -21,6 +21,7 @@ from raftpay.model.types import (
     Command,
     CreateTransactions,
     CreateTransfers,
+    ExpireHold,
     ReplaySteps,
     SpendId,
     Step,
@@ -88,6 +89,10 @@ class IdLister:
                 first = len(self._ids)
                 self._add_command(DecodedCommand(request), spares_targets=False, spares_transactions=False)
                 self._target_ids += self._ids[first:]  # A replay can also expire a hold that it sends again.
+            elif isinstance(request, ExpireHold):
+                self._add(request.set_by)
+                self._add(request.hold_id)
+                self._target_ids.append(request.hold_id)
             elif isinstance(request, SpendId):
                 self._add(request.id)
             elif isinstance(request, AuditEvent):

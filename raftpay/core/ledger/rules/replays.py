@@ -1,8 +1,8 @@
 """The rules for replays. A replay applies again the operations that were lost in a recovery, in the names of their
 original callers. Each such operation is a `Step`. Replays exist since command version 5.
 
-reconcile/replay.py plans the steps, and ledger.py calls this module. Every step obeys the usual rules of its request,
-with these exceptions:
+`raftpay reconcile` sends the steps of all callers, and an outbox its own. ledger.py calls this module. Every step
+obeys the usual rules of its request, with these exceptions:
 
 1. A step takes effect completely or not at all. If it is refused, its ids stay free and no later step is tried.
 2. A balancing transfer moves its whole amount, or is refused.
@@ -18,6 +18,8 @@ with these exceptions:
 8. A value date in a period that has since been closed is dropped, so the transfer counts today. Since version 6, a
    reversal also loses its value date if its target now counts on a later day, and so do the other legs of its
    transaction.
+9. A replay that a limited caller has sent gives it no more than its own requests could. Its results are masked as
+   usual, and rule 3 turns a post into a plain transfer only out of an account that the caller may debit.
 """
 
 from collections.abc import Sequence
@@ -25,9 +27,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from raftpay.core.ledger import row_arithmetic
 from raftpay.core.ledger.apply.readers import AccountReader, ItemReader, TransferReader
 from raftpay.core.ledger.items import DecodedAccounts, DecodedCommand, Item, Items, TransactionItem
 from raftpay.core.ledger.row_cells import Row
+from raftpay.core.ledger.rules import permissions
 from raftpay.core.ledger.rules.accounts import AccountOpener
 from raftpay.core.ledger.rules.admin_actions import apply_audit_event, operate, record_audit_event, update_account
 from raftpay.core.ledger.rules.batches import ItemCreator
@@ -45,6 +49,7 @@ from raftpay.model.flags import (
     BALANCING_DEBIT,
     IMPORTED,
     KEEP_REST,
+    LIMITS_DEBITS,
     LINKED,
     PENDING,
     POST,
@@ -65,6 +70,7 @@ from raftpay.model.types import (
     CreateAccounts,
     CreateTransactions,
     CreateTransfers,
+    ExpireHold,
     FreezeAccount,
     Operate,
     ReplaySteps,
@@ -99,7 +105,7 @@ def replay(tables: LedgerTables, request: ReplaySteps, time: int, version: int) 
     last_replay_at = int(tables.settings.values.get(_LAST_REPLAY_SETTING, b"0"))
     if last_replay_at > request.planned_at:
         return [STALE] * len(results)
-    replayer = _Replayer(tables, version)
+    replayer = _Replayer(tables, version, is_limited=bool(permissions.prefix_of(request.by, tables.access)))
     applied_count = 0
     for step in request.steps:
         result = replayer.apply(step, time + applied_count)
@@ -177,10 +183,10 @@ def _is_replayable(change: SetSetting) -> bool:
 class _Replayer:
     """Applies the steps of one replay, using variants of the usual rules for accounts, transfers and transactions."""
 
-    def __init__(self, tables: LedgerTables, version: int) -> None:
+    def __init__(self, tables: LedgerTables, version: int, *, is_limited: bool) -> None:
         self._tables = tables
         self._accounts = _AccountReplayer(tables)
-        self._transfers = _TransferReplayer(tables)
+        self._transfers = _TransferReplayer(tables, is_limited=is_limited)
         self._transfers.version = version
         self._reader = TransferReader(tables)
         self._transactions = _TransactionReplayer(tables, self._transfers)
@@ -222,6 +228,15 @@ class _Replayer:
                 hold = self._open_hold_with_timeout(item.target_id or item.id)
                 if hold is not None:
                     self._tables.expire(hold, time)
+
+    def _expire_unless_changed(self, request: ExpireHold, time: int) -> None:
+        hold = self._open_hold_with_timeout(request.hold_id)
+        if hold is None or not permissions.may_target(self._tables, request.by, VOID, hold):
+            return
+        expires_at = hold.expiry()
+        setter = self._tables.transfers.find(request.set_by)
+        if setter is not None and row_arithmetic.deadline(setter.timestamp, setter.timeout_s) == expires_at:
+            self._tables.expire(hold, time)
 
     def _record_dropped_dates(self, step: Step) -> None:
         """Remember the value dates that rule 8 has dropped, so that a retry with such a date still gets EXISTS."""
@@ -272,6 +287,8 @@ class _Replayer:
                     _record_audit_event_once(tables, request, step.time, self._transfers.version)
                 elif result is not OperatorResult.EXISTS:
                     return result
+            case ExpireHold():
+                self._expire_unless_changed(request, time)
             # These two requests are skipped, and count as a success, if a row with their id exists already.
             case SpendId() if tables.transfers.find(request.id) is None:
                 tables.record_failure(request.id, request.result, request.place)
@@ -317,8 +334,9 @@ class _TransferReplayer(TransferCreator):
     `original_day` is the day on which the transfers were originally booked, or _NO_DAY if they are to count today.
     """
 
-    def __init__(self, tables: LedgerTables) -> None:
+    def __init__(self, tables: LedgerTables, *, is_limited: bool) -> None:
         super().__init__(tables)
+        self._is_limited = is_limited
         self.original_day = _NO_DAY
         # A replayed refund has an explicit amount even if its sender used TAKE_REST. Marking it as partial would make
         # the sender's retry with TAKE_REST fail to match it.
@@ -386,14 +404,24 @@ class _TransferReplayer(TransferCreator):
         return False
 
     def _mask_result(self, item: Item, result: CreateTransferResult) -> CreateTransferResult:
-        """Return the true result, because a replay reports to the operator and not to the original caller."""
-        return result
+        """Return the true result, if the replay reports to the operator and not to the original caller."""
+        return super()._mask_result(item, result) if self._is_limited else result
+
+    def _may_replace(self, item: Item, hold: Row) -> bool:
+        """Return whether a limited caller may have this item stored without its expired hold (rule 9)."""
+        tables = self._tables
+        is_own = permissions.is_in_prefix(tables.accounts.ids[hold.debit], tables.prefix)
+        may_debit = is_own and bool(tables.accounts.guards[hold.debit] & LIMITS_DEBITS)
+        may_end = permissions.may_target(tables, tables.caller, item.flags, hold)
+        return may_end and (may_debit or not item.flags & POST)
 
     def _create_without_hold(self, item: Item, time: int) -> CreateTransferResult:
         """Store a post, void or ADJUST whose hold has expired as a plain transfer (rule 3)."""
         hold = self._find_target(item)
         assert hold is not None, "it has expired"
         is_post = item.flags & POST
+        if self._is_limited and not self._may_replace(item, hold):
+            return CreateTransferResult.PENDING_TRANSFER_EXPIRED
         item.flags &= ~(POST | VOID | KEEP_REST | ADJUST)
         item.target_id, item.timeout_s = "", 0
         if is_post:

@@ -20,6 +20,7 @@ class Migration(migrations.Migration):
                 ),
                 ("handler", models.TextField()),
                 ("kind", models.TextField()),
+                ("added_at", models.BigIntegerField()),
             ],
             options={
                 "db_table": "raftpay_subscription",
@@ -42,6 +43,21 @@ class Migration(migrations.Migration):
         migrations.AddField(
             model_name="entryrow",
             name="name",
+            field=models.TextField(null=True),
+        ),
+        migrations.AddField(
+            model_name="entryrow",
+            name="repeated_at",
+            field=models.BigIntegerField(null=True),
+        ),
+        migrations.AddField(
+            model_name="staterow",
+            name="decision",
+            field=models.TextField(null=True),
+        ),
+        migrations.AddField(
+            model_name="staterow",
+            name="sender",
             field=models.TextField(null=True),
         ),
         migrations.AddField(
