@@ -258,11 +258,11 @@ async def test_a_permanent_refusal_ends_the_doubt() -> None:
 async def test_an_admin_action_that_may_have_happened_stays_open_until_it_succeeds(trouble: Action, look: str) -> None:
     async with node_and_client() as (node, client):
         node.script.append(trouble)
-        first = await error_of(client.operate(OperatorAction.FREEZE, "a"))
+        first = await error_of(client.operate(OperatorAction.SET_OVERDRAFT_LIMIT, "a"))
         node.usual = refuse("unavailable")
 
-        same = await error_of(client.operate(OperatorAction.FREEZE, "a", deadline_s=0.1))
-        other = await error_of(client.operate(OperatorAction.FREEZE, "b", deadline_s=0.1))
+        same = await error_of(client.operate(OperatorAction.SET_OVERDRAFT_LIMIT, "a", deadline_s=0.1))
+        other = await error_of(client.operate(OperatorAction.SET_OVERDRAFT_LIMIT, "b", deadline_s=0.1))
 
         assert (type(first), type(same), type(other)) == (OutcomeUnknown, OutcomeUnknown, NotCommitted)
         assert f"look at {look}" in str(first)

@@ -97,7 +97,7 @@ async def test_a_query_and_its_answer(
 @pytest.mark.parametrize(
     ("call", "params"),
     [
-        (lambda c: c.operate(OperatorAction.FREEZE, "a"), [1, "a", 0, "", ""]),
+        (lambda c: c.operate(OperatorAction.FREEZE, "a", id="f1"), [1, "a", 0, "", "", "f1"]),
         (lambda c: c.operate(OperatorAction.SET_OVERDRAFT_LIMIT, "a", overdraft_limit=500), [3, "a", 500, "", ""]),
     ],
 )

@@ -435,14 +435,13 @@ class WriteMethods(ClientCore):
         id_ = request.id or new_id()
         try:
             return await ask(replace(request, id=id_), deadline_s=deadline_s)
-        except OutcomeUnknown as error:
-            if not request.id:
-                error.args += (f"Its id is {id_}",)
-            raise
-        except Rejected as error:
-            if error.code != "unsupported":
+        except (OutcomeUnknown, Rejected) as error:
+            # A cluster that takes no id now cannot have taken an earlier attempt with one.
+            if not isinstance(cause := _cause_of(error), Rejected) or cause.code != "unsupported":
+                if isinstance(error, OutcomeUnknown) and not request.id:
+                    error.args += (f"Its id is {id_}",)
                 raise
-            _check_needs_no_upgrade(request)
+        _check_needs_no_upgrade(request)
         if request.action is OperatorAction.FREEZE:
             lookup = rows.LookupRequest([request.account_id])
             left_s = max(ends_s - clock(), _WAIT_S_MIN)

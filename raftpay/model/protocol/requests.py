@@ -108,7 +108,7 @@ class AccountUpdate(Request, frozen=True):
     metadata: dict[str, str | None]
 
 
-class OperateRequest(Request, frozen=True, omit_defaults=True):
+class OperateRequest(Request, frozen=True):
     """Freezes or unfreezes an account, or sets its overdraft limit. Only the latter uses `overdraft_limit`.
 
     A freeze or an unfreeze can concern `only` one direction, and with an `id` it is safe to send again. A freeze can

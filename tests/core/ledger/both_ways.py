@@ -106,7 +106,8 @@ class Run:
     items in commands of only that kind.
     """
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, version: int = COMMAND_VERSION) -> None:
+        self.version = version
         self.dice = dice = Random(seed)
         self.first = dice.choice(FIRST_NUMBERS)
         self.sizes = WindowSizes(*dice.choice(SIZES), self.first)
@@ -332,7 +333,7 @@ class Run:
         return replace(item, **dice.choice(changes)) if dice.randrange(4) else self.maker.changed(dice, item)
 
     def apply(self, command: Command) -> str:
-        payload = bytearray((COMMAND_VERSION,)) + msgspec.msgpack.encode(command)
+        payload = bytearray((self.version,)) + msgspec.msgpack.encode(command)
         # Not the first commands: without their accounts nothing would happen.
         if self.ledger.account_count > len(self.accounts) and not self.dice.randrange(10):
             payload[self.dice.randrange(1, len(payload))] = self.dice.randrange(256)
@@ -343,7 +344,7 @@ class Run:
         if not self.ledger.time < read.time < command.time + 10**12:
             return "mistimed"
         ledger = self.ledger
-        answers = ledger.apply(read, version=1 if not self.dice.randrange(40) else COMMAND_VERSION)
+        answers = ledger.apply(read, version=1 if not self.dice.randrange(40) else self.version)
         for request, answer in zip(command.requests, answers, strict=False):
             if isinstance(request, CreateTransfers):
                 created = [item for item, result in zip(request.items, answer.results, strict=False) if not result]
@@ -440,12 +441,13 @@ def main() -> None:
     parser.add_argument("--for", type=float, default=60, dest="seconds", help="seconds")
     parser.add_argument("--play", type=int, nargs="+", help="only print what these seeds give")
     parser.add_argument("--uncompressed", action="store_true", help="with --play: seal files without compressing them")
+    parser.add_argument("--version", type=int, default=COMMAND_VERSION, help="with --play: of the commands")
     options = parser.parse_args()
     if options.play:
         if options.uncompressed:
             codec.zstd.compress = uncompressed_frame
         for seed in options.play:
-            for line in Run(seed).play():
+            for line in Run(seed, options.version).play():
                 print(line, flush=True)
         return
     end, counts, seeds = time.monotonic() + options.seconds, Counter[str](), 0

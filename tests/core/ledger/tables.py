@@ -280,7 +280,8 @@ def play_command(command: list[list[Row]], side: Side) -> None:
             requests += items
     answers = side.apply(Command(time or 0, requests))
     for rows, (timestamp, names) in zip(command, answers, strict=False):
-        if timestamp != time:
+        is_freeze_retry = rows[0].kind == "operator" and names == ["exists"]  # It has the time of the original.
+        if timestamp != time and not is_freeze_retry:
             raise ScenarioFailure(f"{rows[0].place}: the request began at {timestamp}, not at {time}")
         for row, name in zip(rows, names, strict=True):
             expect(row, name)

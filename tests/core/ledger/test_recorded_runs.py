@@ -35,6 +35,7 @@ def test_a_run_stores_and_answers_what_was_recorded(seed: int, pure: str) -> Non
         pytest.skip("needs the compiled ledger")
     recorded = (ROOT / f"tests/core/ledger/recorded/run_{seed}.txt").read_text().splitlines()
     command = [sys.executable, "-m", "tests.core.ledger.both_ways", "--uncompressed", "--play", str(seed)]
+    command += ["--version", "7"]  # The last whose rules for these commands are those of 0.12.0.
 
     played = subprocess.check_output(command, cwd=ROOT, env=os.environ | {"RAFTPAY_PURE": pure}, text=True)
 

@@ -72,7 +72,7 @@ def test_the_committed_entry_is_applied_whatever_was_decoded_ahead(proposed_amou
 
 
 @pytest.mark.parametrize(
-    ("payload", "error"), [(b"\x08\x92\x01\x90", FormatVersionError), (b"\x06\xc1", CorruptionError)]
+    ("payload", "error"), [(b"\x09\x92\x01\x90", FormatVersionError), (b"\x06\xc1", CorruptionError)]
 )
 def test_a_bad_command_that_was_decoded_ahead_fails_only_when_it_is_applied(payload: bytes, error: type) -> None:
     machine = LedgerStateMachine(Ledger())
@@ -101,7 +101,7 @@ def test_apply_on_two_nodes_gives_equal_ledgers() -> None:
 
 @pytest.mark.parametrize(
     ("payload", "found"),
-    [(b"", "no version (it is empty)"), (b"\x08\x92\x01\x90", "version 8"), (b"\x00", "version 0")],
+    [(b"", "no version (it is empty)"), (b"\x09\x92\x01\x90", "version 9"), (b"\x00", "version 0")],
 )
 def test_a_command_of_an_unknown_version_names_the_entry_and_the_version(payload: bytes, found: str) -> None:
     machine = LedgerStateMachine(Ledger())
@@ -110,7 +110,7 @@ def test_a_command_of_an_unknown_version_names_the_entry_and_the_version(payload
         machine.apply(8812, payload)
 
     assert str(caught.value) == (
-        f"log entry 8812: the command has {found}, this release knows versions 1 to 7; "
+        f"log entry 8812: the command has {found}, this release knows versions 1 to 8; "
         "the node stops rather than skip it. Run the release that wrote it on this node"
     )
 
@@ -141,13 +141,13 @@ def test_a_snapshot_that_is_damaged_or_of_another_release_is_refused_and_changes
     machine = LedgerStateMachine(ledger)
     machine.apply(2, build_command(5, [check_create_accounts(packed([Account("a", "EUR")]))]))
     digest, whole = ledger.state_digest(), b"".join(machine.snapshot().chunks())
-    newer = whole[:5] + b"\x09" + whole[6:]
+    newer = whole[:5] + b"\x0a" + whole[6:]
 
     with pytest.raises(CorruptionError, match="is truncated"):
         machine.load([whole[:-1]])()
     with pytest.raises(CorruptionError, match="snapshot"):
         machine.load([whole[:4] + b"\xc1" * (len(whole) - 4)])()
-    with pytest.raises(FormatVersionError, match="version 9, this release knows 2 to 8"):
+    with pytest.raises(FormatVersionError, match="version 10, this release knows 2 to 9"):
         machine.load([newer])()
 
     assert ledger.state_digest() == digest

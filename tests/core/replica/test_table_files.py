@@ -82,15 +82,18 @@ def test_every_snapshot_loads_as_the_ledger_was_whatever_happened_while_it_was_w
     assert kinds == {"accounts", "details", "balances", "changes", "holds"}
 
 
-def test_only_a_freeze_with_details_raises_the_version_and_it_survives_in_an_account_that_is_in_a_file() -> None:
-    node = Node()
+@pytest.mark.parametrize(("version", "after_plain", "after_details"), [(7, 7, 8), (8, 9, 9)])
+def test_a_freeze_raises_the_version_as_needed_and_survives_in_an_account_that_is_in_a_file(
+    version: int, after_plain: int, after_details: int
+) -> None:
+    node = Node(version=version)
     node.open_accounts(50)
     node.apply(Operate(OperatorAction.FREEZE, name_of(1)))
-    assert version_of(node, node.snapshot()) == 7
+    assert version_of(node, node.snapshot()) == after_plain
 
     node.apply(*(AuditEvent("eve", "freeze it", FreezeAccount(name_of(n), "credits", "réf")) for n in (2, 3, 49)))
     node.apply(Operate(OperatorAction.UNFREEZE, name_of(3)))
-    assert version_of(node, node.snapshot()) == 8
+    assert version_of(node, node.snapshot()) == after_details
     node.restart()
 
     node.check_same()
