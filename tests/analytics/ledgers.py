@@ -76,14 +76,14 @@ def ledger_after(index=LAST):
     return ledger
 
 
-def node(path, *, committed=LAST, last=LAST, bootstrap=FOUNDING_ID, amount=1000, sizes=SIZES):
+def node(path, *, committed=LAST, last=LAST, bootstrap=FOUNDING_ID, amount=1000, sizes=SIZES, commands=None):
     """A node that was killed, with a snapshot of entry 12 and sealed segments. It has applied what is committed."""
     directory = DataDirectory.open(path, cluster_id=CLUSTER, node_name=path.name)
     parts = StoredParts(archive=partial(Archive.open, store=STORE))
     replica = StoredReplica.open(directory.disk, ReplicaOptions(OPTIONS, sizes=sizes), parts)
     replica.hard_state.join(bootstrap)
     replica.journal.append(1, 1, NO_OP)
-    for index, payload in zip(range(2, last + 1), payloads(amount), strict=False):
+    for index, payload in zip(range(2, last + 1), commands or payloads(amount), strict=False):
         replica.journal.append(index, 1, REGULAR + payload)
         if index > committed:
             continue

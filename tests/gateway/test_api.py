@@ -305,7 +305,7 @@ def test_a_freeze_has_a_direction_and_a_reason(web, accounts):
     assert web.pay("top-up-of-frozen", bank, ann, 1).status == 201
     assert web.pay("out-of-frozen", ann, bank, 1)["code"] == "debit_account_frozen"
     for body, field in [
-        ({"frozen": False, "freeze_only": "debits"}, "freeze_only"),
+        ({"metadata": {}, "freeze_only": "debits"}, "freeze_only"),
         ({"metadata": {}, "freeze_reason": "why"}, "freeze_reason"),
         ({"frozen": True, "freeze_reason": "a\nb"}, "freeze_reason"),
     ]:
@@ -313,6 +313,20 @@ def test_a_freeze_has_a_direction_and_a_reason(web, accounts):
         assert (refused.status, refused["field"]) == (422, field)
     assert web("PATCH", path, {"frozen": True, "freeze_only": "debit"}).status == 400
     assert web("PATCH", path, {"frozen": False})["status"] == "open"
+
+
+def test_an_unfreeze_with_a_key_takes_effect_once(web, accounts):
+    path = f"/v1/accounts/{accounts[1]}"
+    unfreeze = {"frozen": False, "freeze_only": "credits"}
+    web("PATCH", path, {"frozen": True})
+
+    first = web("PATCH", path, unfreeze, Idempotency_Key="u1")
+    web("PATCH", path, {"frozen": True})
+    retry = web("PATCH", path, unfreeze, Idempotency_Key="u1")
+
+    assert (first.status, first["freeze_only"], first.headers.get("Idempotent-Replayed")) == (200, "debits", None)
+    assert (retry.status, "freeze_only" in retry.json, retry.headers["Idempotent-Replayed"]) == (200, False, "true")
+    assert web("PATCH", path, {"frozen": False}, Idempotency_Key="u1")["code"] == "exists_with_different_fields"
 
 
 def test_transfers_are_found_by_reference_and_metadata(web, accounts):

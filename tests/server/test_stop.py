@@ -145,7 +145,7 @@ async def test_an_entry_that_cannot_be_applied_stops_the_engine_and_says_which(r
 
         assert isinstance(failure, RaftError | FormatVersionError)
         causes = f"{failure!r} {failure.__cause__!r}"
-        assert f"log entry {index}: the command has version 99, this release knows versions 1 to 7" in causes
+        assert f"log entry {index}: the command has version 99, this release knows versions 1 to 8" in causes
         assert refused[0] in ("unknown", "unavailable")
         assert isinstance(poison.exception(), RaftError)
 

@@ -57,9 +57,13 @@ def load_the_new_alerts(prometheus):
 
 def test_both_sites_go_back_to_the_last_release_and_are_upgraded_again(machines, make_target, tmp_path):
     target = make_target()
+    old = compile_once(LAST)
+    # The way back is open only while a member has not been upgraded.
+    (machines.root(host_of("n3")) / "opt").mkdir(parents=True, exist_ok=True)
+    (machines.root(host_of("n3")) / "opt/raftpay").symlink_to(old.root)
     primary = deploy(machines, f"--backup {target} --gateway n1")
     standby = add_standby(primary)
-    old = compile_once(LAST)
+    assert versions(primary) == {LAST.version, raftpay.__version__}
     earlier_alerts = write_earlier_alerts(tmp_path / "earlier-alerts.yaml")
 
     with closing(Prometheus(primary, TARGETS, earlier_alerts)) as prometheus, Shop(primary) as shop:

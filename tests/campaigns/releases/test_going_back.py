@@ -2,7 +2,9 @@
 
 from pathlib import Path
 
-from raftpay import Client, Transfer
+import pytest
+
+from raftpay import Client, Rejected, Transfer
 from tests.campaigns.releases.operations import CodeOf, MakeNodes, bootstrap, wait_backed_up
 from tests.releases.table import DEADLINE_S, LAST, PRESENT, RELEASES, Code, Nodes
 
@@ -31,10 +33,11 @@ def test_leaders_of_both_releases_take_turns_and_the_cluster_goes_back(code_of: 
     switch(nodes, PRESENT, upgraded)
 
     with Client(nodes.addresses, deadline_s=DEADLINE_S) as client:
-        # A leader of 0.14.0 writes version 6 until the first freeze with a direction or a reason.
-        for number, (leader, version) in enumerate([(upgraded, 7), (last, 6), (upgraded, 7), (last, 6)]):
+        # A leader of 0.14.0 writes version 6 until the first freeze of the present code.
+        for number, (leader, version) in enumerate([(last, 6), (upgraded, 7), (last, 7), (upgraded, 7)]):
             lead(nodes, client, leader)
             assert client.create_transfer(Transfer(f"turn-{number}", "bank", "shop", 1))
+            assert client.operate("set_overdraft_limit", "limited", number)
             assert client.operate("freeze", "till")
             assert client.operate("unfreeze", "till")
             client.set_unit(f"UNIT{number}", 6)
@@ -51,13 +54,50 @@ def test_leaders_of_both_releases_take_turns_and_the_cluster_goes_back(code_of: 
     old.run(nodes.directory, ["must", f"check --deep --data {nodes.config.nodes[upgraded].data}"])
 
 
-def test_clients_and_a_standby_of_the_last_release_follow_the_present_one(
+def test_no_freeze_is_lifted_unnoticed_during_an_upgrade_and_ids_work_after_it(
+    code_of: CodeOf, make_nodes: MakeNodes
+) -> None:
+    old, nodes = code_of(LAST), make_nodes("ledger")
+    bootstrap(LAST, old, nodes)
+    upgraded, *others = nodes.names
+    switch(nodes, PRESENT, upgraded)
+
+    with Client(nodes.addresses, deadline_s=DEADLINE_S) as client:
+
+        def freeze_of_till() -> tuple[str, str, str]:
+            (till,) = client.lookup_accounts(["till"])
+            return till.status, till.freeze_only, till.freeze_reason
+
+        for leader in others[0], upgraded:
+            lead(nodes, client, leader)
+            assert client.operate("unfreeze", "till")
+            assert client.operate("freeze", "till", reason="court order")
+            assert client.operate("freeze", "till", only="credits", reason="top-ups", id="f1")
+            for details in {"id": "u1"}, {"only": "credits"}:
+                with pytest.raises(Rejected, match="until every node runs"):
+                    client.operate("unfreeze", "till", **details)
+            assert freeze_of_till() == ("frozen", "", "court order; top-ups")
+        old.run(nodes.directory, ["must", "account freeze till --only debits"])
+        assert freeze_of_till() == ("frozen", "", "court order; top-ups")
+
+        switch(nodes, PRESENT, *others)
+        nodes.wait(lambda: client.status().command_version == 8 or None, DEADLINE_S, "the version stays")
+        first, retry = (client.operate("unfreeze", "till", only="credits", id="u1") for _ in range(2))
+        assert [retry.timestamp] == [first.timestamp] == client.lookup_freezes([("till", "u1")])
+        assert freeze_of_till() == ("frozen", "debits", "court order; top-ups")
+    PRESENT.run(nodes.directory, ["must", "check", f"check --deep --data {nodes.config.nodes[upgraded].data}"])
+
+
+def test_clients_of_the_last_release_keep_working_and_its_standby_follows_a_mixed_cluster(
     code_of: CodeOf, make_nodes: MakeNodes, tmp_path: Path
 ) -> None:
     target = (tmp_path / "backup").as_uri()
     (tmp_path / "backup").mkdir()
     old, nodes = code_of(LAST), make_nodes("ledger", f'[backup]\ntarget = "{target}"\n')
-    bootstrap(LAST, PRESENT, nodes)
+    bootstrap(LAST, old, nodes)
+    switch(nodes, PRESENT, *nodes.names[:2])
+    with Client(nodes.addresses, deadline_s=DEADLINE_S) as client:
+        lead(nodes, client, nodes.names[0])
     wait_backed_up(nodes)
     standby = make_nodes("standby", f'[standby]\nsource = "{target}"\n')
     old.run(standby.directory, ["must", f"restore --from {target}"])
@@ -73,6 +113,12 @@ def test_clients_and_a_standby_of_the_last_release_follow_the_present_one(
     assert events == ["account.opened", "account.frozen"]
     wait_followed(standby, "paid")
     old.run(nodes.directory, ["must", f"backup verify --all --from {target}"])
+
+    switch(nodes, PRESENT, nodes.names[2])
+    lines = ("account unfreeze shop", "account freeze shop --only debits --reason fraud", "account show shop", "audit")
+    (*_, shown, audit), events = old.run(nodes.directory, ["must", *lines], ["account_events", "shop"])
+    assert (shown["freeze_reason"], events[2:]) == ("fraud", ["account.unfrozen", "account.frozen"])
+    assert "freeze shop only debits: fraud" in str(audit)
 
 
 def test_a_node_stays_out_of_a_cluster_of_the_release_before_the_last(code_of: CodeOf, make_nodes: MakeNodes) -> None:

@@ -3,9 +3,10 @@
     python -m tests.campaigns.releases.upgrade_under_faults --seed 7 --minutes 10
 
 Each round injects one fault, changes the release of some nodes while the fault lasts, repairs it, and compares the
-nodes. Clients and gateways of both releases pay and read throughout. A standby follows, and changes its release in
-each round too. At the end each release restores the backup. The seed determines the faults and the changes, but not
-their timing. The last line of the output is an UpgradeReport.
+nodes. One node stays on the last release, because upgrading it would end the way back. Clients and gateways of both
+releases pay and read throughout. A standby follows, and changes its release in each round too. At the end each release
+restores the backup. The seed determines the faults and the changes, but not their timing. The last line of the output
+is an UpgradeReport.
 """
 
 import argparse
@@ -97,7 +98,7 @@ class MixedCluster:
         victim = rng.choice([rng.choice(nodes.names), nodes.wait_leader(timeout_s=DEADLINE_S)])
         say(f"{fault}: {'all nodes' if fault == 'blackout' else victim}")
         self._inject(fault, victim)
-        for name in rng.sample(nodes.names, rng.randint(1, 2)):
+        for name in rng.sample(nodes.names[:-1], rng.randint(1, 2)):
             stage = Stage.NEW if self._stages[name] is Stage.OLD else Stage.OLD
             self.change(name, stage, is_killed=rng.random() < 0.5)
             if rng.random() < 0.25:

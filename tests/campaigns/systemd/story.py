@@ -122,6 +122,12 @@ class Story:
         assert all(status["is_compiled"] for status in self._statuses())
         assert "3 of 3 nodes up" in run("ssh", host_of("n1"), guide.status_on_a_host())
 
+    def upgrade_all_but_one(self) -> None:
+        """Upgrading the last node would end the way back."""
+        for node in NODES[:-1]:
+            print(self._machines[node].sudo(guide.upgrade(node, PRESENT_VERSION)))
+            self.wait_for_payments()
+
     def go_back(self) -> None:
         self._switch_to(LAST.version)
 
@@ -157,7 +163,8 @@ class Story:
         for version in (LAST.version, PRESENT_VERSION):
             host.sudo(guide.upgrade_other_host(version))
             assert version in host.sudo("/opt/raftpay/bin/raftpay --version")
-            host.sudo("systemctl start raftpay-verify")
+        # Only the present release can read what the upgraded nodes have backed up.
+        host.sudo("systemctl start raftpay-verify")
         host.cut_power()
 
     def renew_certificates(self) -> None:
@@ -335,7 +342,7 @@ def main(folder: Path, cgroups: list[Path]) -> None:
         story.install_the_last_release,
         story.try_to_upgrade_too_early,
         story.install_the_present_release,
-        story.upgrade,
+        story.upgrade_all_but_one,
         story.go_back,
         story.upgrade,
         story.follow_the_pages_after_deploy,

@@ -146,11 +146,11 @@ def test_s20_a_node_that_does_not_know_the_version_of_a_command_stops_before_it(
     old_release = LedgerStateMachine(Ledger())
     lab.members["n2"].engine.applier.apply = old_release.apply
     lab.elect("n1")
-    lab.propose(b"\x08 a command of the next version")
-    lab.propose(b"\x08 and another")
+    lab.propose(b"\x09 a command of the next version")
+    lab.propose(b"\x09 and another")
 
     for _ in range(2):
-        with pytest.raises(EngineStoppedError, match="the command has version 8, this release knows versions 1 to 7"):
+        with pytest.raises(EngineStoppedError, match="the command has version 9, this release knows versions 1 to 8"):
             lab.run_s(0.2)
 
     assert lab.members["n2"].engine.applied_index == 2

@@ -127,7 +127,7 @@ def test_a_freeze_of_one_direction_shows_its_reason_in_the_account_and_the_audit
 
     done = raftpay("account", "freeze", alice, "--only", "debits", "--reason", reason)
 
-    assert done.stdout == f"{alice} is frozen for debits only\n"
+    assert done.stdout == f"{alice} is frozen for debits\n"
     assert answer("transfer", bank, alice, "1.00")["result"] == "created"
     assert refusal("transfer", alice, bank, "1.00")[0] == "debit_account_frozen"
     shown = answer("account", "show", alice)
@@ -135,6 +135,18 @@ def test_a_freeze_of_one_direction_shows_its_reason_in_the_account_and_the_audit
     assert reason in raftpay("account", "show", alice).stdout
     assert f"freeze {alice} only debits: {reason}" in str(answer("audit"))
     assert "without control characters" in raftpay("account", "freeze", alice, "--reason", "a\nb").stderr
+
+
+def test_an_unfreeze_of_one_direction_with_an_id_takes_effect_once() -> None:
+    alice = open_account()
+    unfreeze = "account", "unfreeze", alice, "--only", "credits", "--id", "u1"
+    answer("account", "freeze", alice, "--id", "f1")
+
+    assert raftpay(*unfreeze).stdout == f"{alice} is no longer frozen for credits\n"
+    assert answer("account", "show", alice)["freeze_only"] == "debits"
+    answer("account", "freeze", alice)
+    assert raftpay(*unfreeze).stdout == f"{alice} is unchanged: this unfreeze took effect earlier\n"
+    assert "freeze_only" not in answer("account", "show", alice)
 
 
 # ---- transfers

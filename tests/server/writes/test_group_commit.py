@@ -7,7 +7,6 @@ from contextlib import AbstractAsyncContextManager
 import msgspec
 import pytest
 
-from raftpay.core.replica.epochs import VERSION_MIN
 from raftpay.errors import ClockError, StorageError
 from raftpay.model import (
     BATCH_ITEMS_MAX,
@@ -19,6 +18,7 @@ from raftpay.model import (
     Transfer,
     TransferFlag,
 )
+from raftpay.model.types import COMMAND_VERSION
 from raftpay.server.node import Node
 from raftpay.server.rpc.rpc_calls import RpcCall
 from raftpay.server.writes.admission import LEADER_CHANGED
@@ -44,7 +44,7 @@ def commands_of(node: Node) -> list[Command]:
     return [
         msgspec.msgpack.decode(entry.payload[2:], type=Command)
         for entry in entries
-        if entry.payload[:2] == bytes((0, VERSION_MIN))
+        if entry.payload[:2] == bytes((0, COMMAND_VERSION))
     ]
 
 
