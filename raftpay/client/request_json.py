@@ -8,6 +8,7 @@ tools round large integers. For example:
 """
 
 import json
+from functools import cache
 from typing import Any, Final
 
 import msgspec
@@ -78,12 +79,19 @@ def _flag_names(kind: type[AccountFlag | TransferFlag], bits: int) -> list[str]:
     return list(known)
 
 
+@cache
+def _types_of(kind: type[Struct]) -> dict[str, Any]:
+    return {field.name: field.type for field in fields_of(kind)}
+
+
 def _from_fields(kind: type[Struct], fields: dict[str, Any]) -> Any:
     """Build a struct from its JSON fields. Raises KeyError for an unknown field or flag."""
-    types = {field.name: field.type for field in fields_of(kind)}
+    types = _types_of(kind)
     values: dict[str, object] = {}
     for name, value in fields.items():
-        if name in _ITEM_TYPES:
+        if type(value) is str is types[name]:
+            values[name] = value
+        elif name in _ITEM_TYPES:
             values[name] = [
                 _from_fields(_ITEM_TYPES[name], item) for item in msgspec.convert(value, list[dict[str, Any]])
             ]

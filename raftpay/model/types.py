@@ -257,10 +257,16 @@ class Transfer(Struct, frozen=True, array_like=True, gc=False):
         amount: int,
         *,
         timeout_s: int,
+        flags: int = 0,
         **details: Unpack[TransferDetails],
     ) -> Self:
-        """Return a request to reserve an amount. The hold expires after `timeout_s` seconds, or never if that is 0."""
-        return cls(id, debit_account, credit_account, amount, flags=bits.PENDING, timeout_s=timeout_s, **details)
+        """Return a request to reserve an amount. The hold expires after `timeout_s` seconds, or never if that is 0.
+
+        flags: any further flags, such as MAKER_ONLY.
+        """
+        return cls(
+            id, debit_account, credit_account, amount, flags=flags | bits.PENDING, timeout_s=timeout_s, **details
+        )
 
     @classmethod
     def capture(

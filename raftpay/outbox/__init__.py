@@ -7,10 +7,23 @@ which then never suspend. An adapter only begins transactions, runs statements, 
 
 Begin with api.py, which has the public methods. statements.py describes the tables, and names.py gives each id one
 entry. `wait` is in waiting.py and the worker in worker.py; both pass entries to sending.py, and that passes the answers
-to recording.py. events.py turns the ledger's events into entries, and recovery.py deals with a loss.
+to recording.py. events.py turns the ledger's events into entries, balances.py keeps the table of balances, and
+recovery.py deals with a loss.
 """
 
 from raftpay.outbox.api import OutboxOptions
+from raftpay.outbox.checking import CheckReport, Difference
 from raftpay.outbox.entries import Freeze, Health, IdTaken, OutboxEntry, OutboxError, Request, State
 
-__all__ = ["Freeze", "Health", "IdTaken", "OutboxEntry", "OutboxError", "OutboxOptions", "Request", "State"]
+__all__ = [
+    "CheckReport",
+    "Difference",
+    "Freeze",
+    "Health",
+    "IdTaken",
+    "OutboxEntry",
+    "OutboxError",
+    "OutboxOptions",
+    "Request",
+    "State",
+]

@@ -1,19 +1,22 @@
 """The outbox's public methods, for asyncio and for blocking programs. The adapters only add a constructor."""
 
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from datetime import timedelta
+import time
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
+from datetime import datetime, timedelta
 from functools import partial, wraps
 from inspect import iscoroutinefunction
 from typing import Any, ClassVar, Concatenate, Final, TypedDict, overload
 
-from raftpay import AsyncClient, Change, Client
+from raftpay import AsyncClient, Change, Client, to_nanoseconds
 from raftpay.model.fields import is_id
 from raftpay.model.types import ID_LENGTH_MAX
+from raftpay.outbox.balances import BalanceTable, check_prefixes
 from raftpay.outbox.binding import AnyClient, LedgerBinding
+from raftpay.outbox.checking import Checker, CheckReport
 from raftpay.outbox.entries import EntryKind, Freeze, Health, OutboxEntry, OutboxError, Request, check_key, encode
 from raftpay.outbox.events import EventCopier, subject_of
-from raftpay.outbox.names import add_once, name_of, try_get
+from raftpay.outbox.names import add_all, add_once, name_of, try_get
 from raftpay.outbox.recording import Recorder
 from raftpay.outbox.recovery import Instructions, LossRecovery
 from raftpay.outbox.reviews import Resolution, Reviews
@@ -39,10 +42,12 @@ class OutboxOptions(TypedDict, total=False):
     events_from: where the first handler of events begins: at the ledger's "start", which is the default, or its "end".
     keep: how long an answered entry keeps its request and data, by default 35 days. It must cover the ledger's oldest
         restore point.
+    balances: prefixes such as "sellers:". Workers keep a row for each such account in the table raftpay_balance.
     """
 
     events_from: EventsFrom
     keep: timedelta
+    balances: Collection[str]
 
 
 class _Base[Tx, Returned, ClientKind: AnyClient]:
@@ -66,8 +71,11 @@ class _Base[Tx, Returned, ClientKind: AnyClient]:
         self._reviews = Reviews(store, binding, self._recorder)
         self._subscriptions = Subscriptions(store, handlers)
         events = EventCopier(store, binding, handlers, self._subscriptions)
-        keep_s = options.get("keep", _KEEP).total_seconds()
-        self._worker = OutboxWorker(store, binding, sender, events=events, recovery=self._recovery, keep_s=keep_s)
+        self._keep_s = options.get("keep", _KEEP).total_seconds()
+        self._balances = BalanceTable(store, binding, options.get("balances", ()))
+        self._worker = OutboxWorker(
+            store, binding, sender, events=events, balances=self._balances, recovery=self._recovery, keep_s=self._keep_s
+        )
         binding.use(client, controller)
 
     def use(self, client: ClientKind | None, *, controller: ClientKind | None = None) -> None:
@@ -96,21 +104,26 @@ class _Base[Tx, Returned, ClientKind: AnyClient]:
         self,
         *kinds: str,
         undo: Callable[[Tx, Change], Returned],
+        accounts: Collection[str] = ("",),
         key: Callable[[Change], str] = subject_of,
         name: str | None = None,
     ) -> Callable[[Callable[[Tx, Change], Returned]], Callable[[Tx, Change], Returned]]:
         """Register a handler for the ledger's events of these kinds. Its work is committed exactly once for each.
 
         undo: takes back the handler's work, if a recovery of the ledger has lost an event that was handled.
+        accounts: prefixes of account ids. Only the events that concern such an account are stored and handled.
         key: returns an event's key. The default is the id of its hold, transfer, transaction or account.
-        name: as for `handler`. If you remove a handler or one of its kinds, events wait until you call `unsubscribe`.
+        name: as for `handler`. If you remove a handler, a kind or a prefix, events wait until you call `unsubscribe`.
         """
+
+        if not (prefixes := check_prefixes(accounts, "accounts")):
+            raise OutboxError("accounts: found no prefix, expected one or more. Leave it out to get all accounts")
 
         def register(function: Callable[[Tx, Change], Returned]) -> Callable[[Tx, Change], Returned]:
             stored_name = name or function.__name__
             self._recorder.register(stored_name, self._checked(function))
             self._recorder.register(stored_name, self._checked(undo), is_undo=True)
-            self._event_handlers.subscribe(kinds, stored_name, key)
+            self._event_handlers.subscribe(kinds, stored_name, key, prefixes)
             return function
 
         return register
@@ -124,6 +137,15 @@ class _Base[Tx, Returned, ClientKind: AnyClient]:
             raise OutboxError("this outbox already has a function for on_lost. Let one function deal with all entries")
         self._recorder.on_lost = self._checked(function)
         return function
+
+    def _new_entry(self, request: Request, handler: str, key: str | None, data_json: str) -> OutboxEntry:
+        body = encode(request)
+        kind: EntryKind = "request"
+        if isinstance(request, Freeze):
+            self._binding.client_for(request)
+            kind = "freeze"
+        id_ = str(request.id)
+        return OutboxEntry(0, check_key(id_ if key is None else key), kind, id_, body, handler, data_json, added_at=0)
 
     def _checked[Handler: Callable[..., object]](self, function: Handler) -> Handler:
         """A plain function could not await its statements, so its entry would be recorded without its work."""
@@ -171,17 +193,27 @@ class AsyncOutboxBase[Tx](_Base[Tx, Awaitable[None], AsyncClient]):
         handler = "" if then is None else self._recorder.name_of(then)
         if needs is not None and key not in (None, needs.key):
             raise OutboxError(f"key: found {key!r}, expected that of the entry that it needs, {needs.key!r}")
-        kind: EntryKind = "request"
-        if isinstance(request, Freeze):
-            self._binding.client_for(request)
-            kind = "freeze"
-        body = encode(request)
-        if key is None:
-            key = needs.key if needs else str(request.id)
+        if key is None and needs is not None:
+            key = needs.key
+        entry = self._new_entry(request, handler, key, json_text(data))
         await self._subscriptions.renew_with(tx)
-        entry = OutboxEntry(0, check_key(key), kind, str(request.id), body, handler, json_text(data), added_at=0)
         columns = {"needs": needs and needs.number, "traceparent": current_traceparent()}
         return await add_once(self._store, tx, entry, name_of(request), **columns)
+
+    async def add_many(
+        self, tx: Tx, requests: Iterable[Request], *, then: Callable[[Tx, OutboxEntry], object] | None = None
+    ) -> list[OutboxEntry]:
+        """Add many requests as `add` does, such as a billing run, and return their entries.
+
+        Workers send them when no other entries are due, and give them at least a quarter of each batch. If one raises
+        IdTaken, none is added. They are much cheaper without a handler, because they then share their commits.
+        """
+        handler = "" if then is None else self._recorder.name_of(then)
+        listed = list(requests)
+        entries = [self._new_entry(request, handler, None, "null") for request in listed]
+        await self._subscriptions.renew_with(tx)
+        columns = {"handler": handler, "traceparent": current_traceparent()}
+        return await add_all(self._store, tx, entries, [name_of(request) for request in listed], **columns)
 
     async def get(self, id: str, tx: Tx | None = None) -> OutboxEntry | None:
         """Return the entry of the transfer or transaction with this id, or else of the account, or None.
@@ -221,6 +253,19 @@ class AsyncOutboxBase[Tx](_Base[Tx, Awaitable[None], AsyncClient]):
         """Return what to alert on. This reads only your database."""
         return await self._reviews.health()
 
+    async def check(self, since: datetime | None = None) -> CheckReport:
+        """Compare the entries and the table of balances with the ledger. Payments may go on meanwhile.
+
+        since: from when on to compare entries and transfers. By default that is as far back as `keep`.
+
+        Raises OutboxError while the outbox is paused after a loss.
+        """
+        first = time.time_ns() - int(self._keep_s * 1e9) if since is None else to_nanoseconds(since)
+        await self._recovery.check_not_paused()
+        report = await Checker(self._store, self._binding, self._balances, self._new_signal).check(max(first, 0))
+        await self._recovery.check_not_paused()
+        return report
+
     async def set_aside(self, number: int) -> OutboxEntry:
         """Move a waiting entry to "review" without running its handler, so that the later entries of its key go on.
 
@@ -243,8 +288,11 @@ class AsyncOutboxBase[Tx](_Base[Tx, Awaitable[None], AsyncClient]):
         """Stop keeping events for a handler that this program no longer has, and return the kinds that it wanted.
 
         If the program still has the handler, this concerns only the kinds that it has lost. Call it once no process
-        with the earlier code runs, because such a process subscribes again.
+        with the earlier code runs, because such a process subscribes again. `name` may also be a prefix that you have
+        removed from the option `balances`, whose rows are then deleted.
         """
+        if await self._balances.try_forget(name):
+            return ["balances"]
         return await self._subscriptions.remove(name)
 
     async def missing(self) -> list[OutboxEntry]:
@@ -300,11 +348,13 @@ class OutboxBase[Tx](_Base[Tx, None, Client]):
     _IS_ASYNC = False
 
     add = _blocking(AsyncOutboxBase[Tx].add)
+    add_many = _blocking(AsyncOutboxBase[Tx].add_many)
     get = _blocking(AsyncOutboxBase[Tx].get)
     wait = _blocking(AsyncOutboxBase[Tx].wait)
     flush = _blocking(AsyncOutboxBase[Tx].flush)
     work = _blocking(AsyncOutboxBase[Tx].work)
     health = _blocking(AsyncOutboxBase[Tx].health)
+    check = _blocking(AsyncOutboxBase[Tx].check)
     set_aside = _blocking(AsyncOutboxBase[Tx].set_aside)
     in_review = _blocking(AsyncOutboxBase[Tx].in_review)
     resolve = _blocking(AsyncOutboxBase[Tx].resolve)

@@ -5,11 +5,13 @@ import contextlib
 import sys
 from argparse import ArgumentParser
 from collections.abc import Callable, Mapping
+from datetime import datetime
 from pkgutil import resolve_name
 from typing import Any
 
 from raftpay import RaftpayError, to_datetime
 from raftpay.outbox.api import AsyncOutboxBase, OutboxBase, run_blocking
+from raftpay.outbox.checking import CheckReport
 from raftpay.outbox.entries import BACKLOG_S_MAX, OutboxEntry, OutboxError
 from raftpay.outbox.store import result_of
 
@@ -24,6 +26,8 @@ def add_commands(parser: ArgumentParser) -> None:
 
     command("run", "Be a worker. Run at least one. It is safe to kill at any moment.")
     command("health", "Show the backlog. Exit with 1 if anything needs a person.")
+    check = command("check", "Compare the entries and balances with the ledger. Exit with 1 if they differ.")
+    check.add_argument("--since", type=datetime.fromisoformat, metavar="TIME", help="Such as 2027-01-31T00:00Z.")
     command("missing", "After a loss, list the requests that were carried out and are not in the ledger.")
     resolve = command("resolve-loss", "After a loss, repeat the missing requests that you do not give up, and go on.")
     for option, metavar, text in (
@@ -40,7 +44,7 @@ def add_commands(parser: ArgumentParser) -> None:
     settle.add_argument("state", choices=("done", "cancelled"), help="Whether the ledger has carried them out.")
     settle.add_argument("numbers", type=int, nargs="+", metavar="NUMBER", help="As `review` shows it.")
     unsubscribe = command("unsubscribe", "Let events pass that only a removed handler wants. Deploy the removal first.")
-    unsubscribe.add_argument("handler", help="The handler's name, as `health` shows it.")
+    unsubscribe.add_argument("handler", help="The handler's name, as `health` shows it, or a prefix of balances.")
 
 
 def execute(name: str, options: Mapping[str, Any], write: Callable[[str], object]) -> int:
@@ -73,6 +77,8 @@ async def _execute(outbox: _AnyOutbox, options: Mapping[str, Any], write: Callab
                 await result_of(outbox.run())
             case "health":
                 return await _show_health(outbox, write)
+            case "check":
+                return _show_check(await result_of(outbox.check(options["since"])), write)
             case "missing":
                 for entry in await result_of(outbox.missing()):
                     write(f"{entry.request_id}\t{to_datetime(entry.ledger_time).isoformat()}\t{entry.body}")
@@ -121,6 +127,14 @@ async def _show_health(outbox: _AnyOutbox, write: Callable[[str], object]) -> in
     if health.stalled:
         write(f"The ledger's events are not handled. {health.stalled}")
     return 0 if health.is_ok else 1
+
+
+def _show_check(report: CheckReport, write: Callable[[str], object]) -> int:
+    for difference in report.differences:
+        write(f"{difference.kind}\t{difference.id}\t{difference.detail}")
+    compared = f"{report.entry_count:,} entries and {len(report.balances):,} balances"
+    write(f"Compared {compared}. Differences: {len(report.differences):,}.")
+    return 1 if report.differences else 0
 
 
 async def _list_reviews(outbox: _AnyOutbox, write: Callable[[str], object]) -> None:

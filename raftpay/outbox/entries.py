@@ -80,6 +80,8 @@ class OutboxEntry(Struct, frozen=True):
     result: the name of the ledger's result, such as "exceeds_credits".
     error, attempts: why a waiting entry has failed last, and how often it has failed.
     added_at, ledger_time: when it was added and when the ledger first carried it out or 0, in nanoseconds since 1970.
+    amount: what a transfer has moved, reserved or released, or the sum of a transaction's legs. It is None until the
+        ledger has carried the request out, and for a request that is no payment.
     outcome: the ledger's whole answer. It is not stored, so only the entry that a handler gets is sure to have it.
     """
 
@@ -96,6 +98,7 @@ class OutboxEntry(Struct, frozen=True):
     error: str = ""
     attempts: int = 0
     ledger_time: int = 0
+    amount: int | None = None
     outcome: Outcome[Any] | None = None
 
     @property

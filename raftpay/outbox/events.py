@@ -94,7 +94,7 @@ class EventCopier[Tx]:
         rows = [
             (event.sequence, _key_of(event, key), event.cursor, _ascii_json(event), name, event.time)
             for event in page.items
-            for name, key in self._handlers.by_kind.get(event.kind, {}).items()
+            for name, key in self._handlers.wanting(event)
         ]
         forks = json_text([(loss.rewind_to, loss.sequence) for loss in page.losses])
         # A handler that was subscribed before any of these events happened is seen by now.

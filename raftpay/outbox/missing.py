@@ -14,8 +14,8 @@ from raftpay.model import TIME_MAX
 from raftpay.model.fields import leg_id
 from raftpay.outbox import statements
 from raftpay.outbox.binding import DEADLINE_S, AnyClient, LedgerBinding
-from raftpay.outbox.entries import OutboxEntry, Request, request_to_send, transfers_in
-from raftpay.outbox.records import look_up
+from raftpay.outbox.entries import Freeze, OutboxEntry, Request, request_to_send, transfers_in
+from raftpay.outbox.records import look_up, look_up_rows
 from raftpay.outbox.store import OutboxStore
 
 PAGE: Final = 1000
@@ -79,16 +79,10 @@ class MissingEntries[Tx]:
 
     async def times_in_ledger(self, rows: Sequence[LostEntry]) -> dict[int, int]:
         """Return when the ledger has carried out those of these requests that it has, by their rows' numbers."""
-        by_kind: dict[type, dict[int, Request]] = {}
-        for row in rows:
-            if row.request is not None:
-                by_kind.setdefault(type(row.request), {})[row.entry.number] = row.request
-        times: dict[int, int] = {}
-        for by_number in by_kind.values():
-            requests = list(by_number.values())
-            records = await look_up(await self.client_for(requests[0]), requests, DEADLINE_S)
-            times |= {number: record.time for number, record in zip(by_number, records, strict=True) if record}
-        return times
+        freeze = next((row.request for row in rows if isinstance(row.request, Freeze)), None)
+        requests = {row.entry.number: row.request for row in rows}
+        records = await look_up_rows(await self.client_for(), requests, await self.client_for(freeze))
+        return {number: record.time for number, record in records.items()}
 
     async def compare(self, rows: Sequence[LostEntry]) -> list[LostEntry]:
         """Unmark the requests that the ledger has, because they survived or are back, and return the other rows."""

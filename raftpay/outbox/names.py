@@ -11,21 +11,25 @@ adding rows. `add` finds those rows by their ids, and none is sent before `name_
 import hashlib
 import json
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from itertools import batched
 from typing import Any, Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raftpay import Account, new_id
+from raftpay import Account, RaftpayError, from_json, new_id
 from raftpay.model.fields import is_id
 from raftpay.outbox import statements
 from raftpay.outbox.entries import Freeze, IdTaken, OutboxEntry, OutboxError, Request
+from raftpay.outbox.records import amount_of
 from raftpay.outbox.store import OutboxStore, log
 
 # The result of a row of version 1 that repeats another's request, but has another handler or other data.
 REPEAT_WITH_OTHER_WORK: Final = "added_twice"
 _ACCOUNT: Final = "account "
+_PAGE: Final = 1000
 
 
 class _NamedRow(Struct, frozen=True):
@@ -34,6 +38,7 @@ class _NamedRow(Struct, frozen=True):
     entry: OutboxEntry
     stored_digest: str | None
     has_name: bool
+    as_paid: str | None = None
 
     @property
     def digest(self) -> str:
@@ -76,8 +81,8 @@ def digest_of(body: str) -> str:
 async def _find[Tx](store: OutboxStore[Tx], tx: Tx, names: Collection[str]) -> dict[str, list[_NamedRow]]:
     """Return the rows of each of these names that has any. The first of each list is the name's entry."""
     rows: dict[str, list[_NamedRow]] = defaultdict(list)
-    for *fields, digest, has_name, name in await store.execute(tx, statements.FIND, rows=with_ids(names)):
-        rows[name].append(_NamedRow(OutboxEntry(*fields), digest, bool(has_name)))
+    for *fields, digest, has_name, as_paid, name in await store.execute(tx, statements.FIND, rows=with_ids(names)):
+        rows[name].append(_NamedRow(OutboxEntry(*fields), digest, bool(has_name), as_paid))
     return {name: sorted(rows[name], key=lambda row: row.rank) for name in names if name in rows}
 
 
@@ -86,14 +91,48 @@ async def add_once[Tx](store: OutboxStore[Tx], tx: Tx, entry: OutboxEntry, name:
     values = {field: getattr(entry, field) for field in ("key", "kind", "request_id", "body", "handler")}
     if added := await store.execute(tx, statements.ADD, **values, **columns, name=name, data=entry.data_json):
         return replace(entry, number=added[0][0], added_at=added[0][1])
-    if not (rows := (await _find(store, tx, [name])).get(name)):
+    return _same(entry, name, {}, await _find(store, tx, [name]))
+
+
+async def add_all[Tx](
+    store: OutboxStore[Tx], tx: Tx, entries: Sequence[OutboxEntry], names: Sequence[str], **columns: object
+) -> list[OutboxEntry]:
+    """Do what `add_once` does for each entry, all of which have one handler. After IdTaken, none has been added."""
+    first: dict[str, OutboxEntry] = {}
+    for name, entry in zip(names, entries, strict=True):
+        first.setdefault(name, entry)
+    added: dict[str, OutboxEntry] = {}
+    earlier: dict[str, list[_NamedRow]] = {}
+    for page in batched(first.items(), _PAGE, strict=False):
+        rows = [(name, entry.request_id, place, entry.kind, entry.body) for place, (name, entry) in enumerate(page)]
+        for name, number, added_at in await store.execute(tx, statements.ADD_MANY, rows=rows, **columns):
+            added[name] = replace(first[name], number=number, added_at=added_at)
+        if others := [name for name, _ in page if name not in added]:
+            earlier |= await _find(store, tx, others)
+    try:
+        return [
+            added[name] if name in added and entry.body == added[name].body else _same(entry, name, added, earlier)
+            for name, entry in zip(names, entries, strict=True)
+        ]
+    except OutboxError:
+        for numbers in batched(([entry.number] for entry in added.values()), _PAGE, strict=False):
+            await store.execute(tx, statements.TAKE_BACK, rows=numbers)
+        raise
+
+
+def _same(
+    entry: OutboxEntry, name: str, added: dict[str, OutboxEntry], rows: dict[str, list[_NamedRow]]
+) -> OutboxEntry:
+    """Return the entry that has the name already. Raises IdTaken if its request is another one."""
+    if name not in added and name not in rows:
         raise OutboxError(f"the entry of {entry.request_id} was deleted a moment ago. Add the request again")
-    if rows[0].digest != digest_of(entry.body):
+    row = _NamedRow(added[name], None, has_name=True) if name in added else rows[name][0]
+    if row.digest != digest_of(entry.body):
         raise IdTaken(
             f"the outbox has a different request under the id {entry.request_id}. Nothing was added. If you mean "
             "another request, give it another id"
         )
-    return rows[0].entry
+    return row.entry
 
 
 async def try_get[Tx](store: OutboxStore[Tx], tx: Tx, id_: str) -> OutboxEntry | None:
@@ -110,8 +149,8 @@ async def name_rows[Tx](store: OutboxStore[Tx], ids: Collection[str]) -> int:
     return len(await store.run(statements.NAME, rows=changes))
 
 
-def _changes_for(name: str, rows: list[_NamedRow]) -> Iterator[tuple[int, str, str, str]]:
-    """Yield the number, name, handler and result of each row that has no name.
+def _changes_for(name: str, rows: list[_NamedRow]) -> Iterator[tuple[int, str, str, str, int | None]]:
+    """Yield the number, name, handler, result and amount of each row that has no name.
 
     A further row of an id is still sent, because the ledger pays the id once and later rows may need this one. But it
     does not repeat another row's handler.
@@ -123,7 +162,15 @@ def _changes_for(name: str, rows: list[_NamedRow]) -> Iterator[tuple[int, str, s
         if entry.state == "waiting" and handler and (handled := _handled_twins(row, rows)):
             is_same_work = any((twin.handler, twin.data_json) == (handler, entry.data_json) for twin in handled)
             handler, result = ("", "") if is_same_work else (handler, REPEAT_WITH_OTHER_WORK)
-        yield entry.number, name if row is rows[0] else f"duplicate {entry.number}", handler, result
+        yield entry.number, name if row is rows[0] else f"duplicate {entry.number}", handler, result, _amount_of(row)
+
+
+def _amount_of(row: _NamedRow) -> int | None:
+    """Version 1 has not stored the amount of a capture or a refund that names none."""
+    with suppress(RaftpayError):
+        if row.entry.state == "done":
+            return amount_of(from_json(row.as_paid or row.entry.body))
+    return None
 
 
 def _handled_twins(row: _NamedRow, rows: list[_NamedRow]) -> list[OutboxEntry]:

@@ -154,7 +154,7 @@ class Recorder[Tx]:
         self, tx: Tx, answers: Sequence[EntryAnswer], lineage: str, report: BatchReport
     ) -> list[OutboxEntry]:
         """Answer the entries that still wait, and return them. If one has a handler, it must be the only entry."""
-        rows = [(*_row_of(answer), answer.entry.state, answer.entry.result) for answer in answers]
+        rows = [(*_row_of(answer), answer.entry.state, answer.entry.result, answer.entry.amount) for answer in answers]
         updated = await self._store.execute(tx, statements.ANSWER, rows=rows, lineage=lineage)
         is_blocking = {row[0]: row[1] for row in updated}
         entries = [replace(answer.entry, error="") for answer in answers if answer.entry.number in is_blocking]

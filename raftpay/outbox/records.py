@@ -1,11 +1,12 @@
 """Asks the ledger what it has recorded for requests: when it carried them out, and what exactly they moved."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftpay import Account, AccountRecord, Transaction, TransactionRecord, Transfer, TransferFlag, to_json
-from raftpay.model.lost_requests import as_sent, transaction_as_sent
-from raftpay.outbox.binding import AnyClient
+from raftpay.model.lost_requests import as_opened, as_sent, transaction_as_sent
+from raftpay.model.types import AMOUNT_MAX
+from raftpay.outbox.binding import DEADLINE_S, AnyClient
 from raftpay.outbox.entries import Freeze, Request, transfers_in
 from raftpay.outbox.store import result_of
 
@@ -19,10 +20,31 @@ _FROM_A_BALANCE: Final = int(TransferFlag.BALANCING_DEBIT | TransferFlag.BALANCI
 
 
 class Recorded(NamedTuple):
-    """`as_paid` is the column of that name, or None if the request says everything itself."""
+    """When the ledger carried a request out, and that request with the accounts and amounts that it has moved."""
 
     time: int
-    as_paid: str | None = None
+    request: Request
+
+    @property
+    def amount(self) -> int | None:
+        return amount_of(self.request)
+
+    def as_paid(self, sent: Request) -> str | None:
+        """Return the column of that name. It is None if the request that was sent says everything itself."""
+        if not isinstance(self.request, Transfer | Transaction):
+            return None
+        # `raftpay reconcile` may have given it a value date.
+        is_different = is_completed_by_ledger(sent) or any(leg.value_date for leg in transfers_in(self.request))
+        return to_json(self.request) if is_different else None
+
+
+def amount_of(request: Request) -> int | None:
+    """Return the sum of the request's transfers, or None if it has none, one has no amount, or it is too large."""
+    amounts = [leg.amount for leg in transfers_in(request)]
+    if not amounts or None in amounts:
+        return None
+    total = sum(filter(None, amounts))
+    return total if 0 <= total <= AMOUNT_MAX else None
 
 
 def is_completed_by_ledger(request: Request) -> bool:
@@ -40,16 +62,28 @@ async def look_up(client: AnyClient, requests: Sequence[Request], deadline_s: fl
     return [record and _recorded(request, record) for request, record in zip(requests, records, strict=True)]
 
 
+async def look_up_rows(
+    client: AnyClient, requests: Mapping[int, Request | None], controller: AnyClient | None = None
+) -> dict[int, Recorded]:
+    """Return the records of those requests that the ledger has, by the numbers of their rows."""
+    by_kind: dict[type, dict[int, Request]] = {}
+    for number, request in requests.items():
+        if request is not None:
+            by_kind.setdefault(type(request), {})[number] = request
+    found: dict[int, Recorded] = {}
+    for kind, by_number in by_kind.items():
+        reader = controller if controller and kind is Freeze else client
+        records = await look_up(reader, list(by_number.values()), DEADLINE_S)
+        found |= {number: record for number, record in zip(by_number, records, strict=True) if record}
+    return found
+
+
 def _recorded(request: Request, record: Any) -> Recorded:
     if isinstance(request, Freeze):
-        return Recorded(record)
+        return Recorded(record, request)
     if isinstance(record, AccountRecord):
-        return Recorded(record.created_at)
-    # `raftpay reconcile` may have given it a value date.
+        return Recorded(record.created_at, as_opened(record, is_last=True))
     if isinstance(record, TransactionRecord):
         legs = [as_sent(leg) for leg in record.legs if not leg.is_successor]
-        paid: Transfer | Transaction = transaction_as_sent(record, legs)
-    else:
-        legs = [paid := as_sent(record)]
-    is_different = is_completed_by_ledger(request) or any(leg.value_date for leg in legs)
-    return Recorded(record.timestamp, to_json(paid) if is_different else None)
+        return Recorded(record.timestamp, transaction_as_sent(record, legs))
+    return Recorded(record.timestamp, as_sent(record))

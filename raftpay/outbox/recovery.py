@@ -130,6 +130,11 @@ class LossRecovery[Tx]:
         if ids and (paid := await self._store.run(statements.DONE_AMONG, rows=[[id_] for id_ in ids])):
             raise _paid_error([id_ for (id_,) in paid])
 
+    async def check_not_paused(self) -> None:
+        state = await self._binding.state()
+        if state.pause or f"{(await self._binding.describe(state.ledger_id)).lineage:x}" != state.lineage:
+            raise OutboxError(f"the outbox is paused. {state.pause or RECOVERED}")
+
     async def missing(self) -> list[OutboxEntry]:
         if pause := await self.check(only_compares=True):
             raise OutboxError(f"it is not known yet what is missing. {pause}")

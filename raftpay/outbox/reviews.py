@@ -56,7 +56,12 @@ class Reviews[Tx]:
         if state.pause:
             raise OutboxError(f"no entry can be resolved while the outbox is paused. {state.pause}")
         answer = await self._checked(entry, resolution, state)
-        values = {"ledger_time": answer.entry.ledger_time, "as_paid": answer.as_paid, "lineage": state.lineage}
+        values = {
+            "ledger_time": answer.entry.ledger_time,
+            "amount": answer.entry.amount,
+            "as_paid": answer.as_paid,
+            "lineage": state.lineage,
+        }
         if not await self._store.run(statements.RESOLVE, number=number, state=resolution, **values):
             raise NotCommitted(f"entry {number} was resolved or the outbox has paused meanwhile. Try again")
         log.warning("entry %d (%s) is resolved as %s", number, entry.request_id, resolution)
@@ -64,7 +69,7 @@ class Reviews[Tx]:
 
     async def _checked(self, entry: OutboxEntry, resolution: Resolution, state: OutboxState) -> EntryAnswer:
         """Raise OutboxError if the ledger contradicts the resolution. Return what a repeat after a loss would need."""
-        unpaid = EntryAnswer(replace(entry, ledger_time=0))
+        unpaid = EntryAnswer(replace(entry, ledger_time=0, amount=None))
         if entry.kind in ("event", "undo"):
             return EntryAnswer(entry) if resolution == "done" else unpaid
         try:

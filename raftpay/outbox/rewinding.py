@@ -11,6 +11,7 @@ from raftpay import Change, ChangePage
 from raftpay.model.change_feed import order_of
 from raftpay.outbox import statements
 from raftpay.outbox.store import OutboxState, OutboxStore
+from raftpay.outbox.subscriptions import is_about
 
 _PAGE: Final = 1000
 
@@ -50,7 +51,7 @@ async def last_shared[Tx](
             handlers.add(stored.handler)
             stored = await anext(stored_events, None)
         # The outbox may have read on across a rollback, and so have passed over this event.
-        wanting = {name for name, kind, added_at in subscriptions if kind == event.kind and added_at < event.time}
+        wanting = {name for name, topic, added_at in subscriptions if added_at < event.time and is_about(event, topic)}
         is_unseen = event.time > state.pruned_until and not wanting <= handlers
         if is_unseen or order_of(event.cursor) > order_of(state.cursor):
             return place

@@ -29,7 +29,7 @@ from raftpay.outbox.dependencies import Blocker, find_blockers
 from raftpay.outbox.entries import GIVEN_UP, LOST, Freeze, OutboxEntry, OutboxError, Request, State, request_to_send
 from raftpay.outbox.names import REPEAT_WITH_OTHER_WORK, name_rows
 from raftpay.outbox.recording import BatchReport, EntryAnswer, Recorder
-from raftpay.outbox.records import is_completed_by_ledger, look_up
+from raftpay.outbox.records import amount_of, is_completed_by_ledger, look_up
 from raftpay.outbox.store import OutboxStore, result_of
 from raftpay.outbox.tracing import linked_to
 
@@ -224,11 +224,11 @@ def _try_answer_unsent(entry: OutboxEntry, needed: State | None) -> OutboxEntry 
     return replace(entry, state=state, result=f"needs_{needed or 'unknown'}")
 
 
-def _with_outcome(entry: OutboxEntry, outcome: Outcome[Any]) -> OutboxEntry:
+def _with_outcome(entry: OutboxEntry, outcome: Outcome[Any], amount: int | None = None) -> OutboxEntry:
     result = outcome.result if outcome.reason is None else outcome.reason
     refused: State = "declined" if result.wire_name in _DECLINED else "review"
     state, ledger_time = ("done", outcome.timestamp) if outcome else (refused, 0)
-    return replace(entry, state=state, result=result.wire_name, ledger_time=ledger_time, outcome=outcome)
+    return replace(entry, state=state, result=result.wire_name, ledger_time=ledger_time, amount=amount, outcome=outcome)
 
 
 async def answers_to(
@@ -238,7 +238,10 @@ async def answers_to(
     deadline_s: float,
 ) -> list[EntryAnswer]:
     """Return what to record for requests of one kind, with all that a repeat after a loss would need."""
-    answers = [EntryAnswer(_with_outcome(entry, outcome)) for (entry, _), outcome in zip(batch, outcomes, strict=True)]
+    answers = [
+        EntryAnswer(_with_outcome(entry, outcome, amount_of(request) if outcome else None))
+        for (entry, request), outcome in zip(batch, outcomes, strict=True)
+    ]
     # The outcome of a retry does not have the original's time.
     incomplete = {
         place: request
@@ -250,5 +253,7 @@ async def answers_to(
         entry = answers[place].entry
         if record is None:
             raise OutcomeUnknown(f"{entry.request_id} was made, but a recovery of the ledger has lost it since")
-        answers[place] = EntryAnswer(replace(entry, ledger_time=record.time), record.as_paid)
+        answers[place] = EntryAnswer(
+            replace(entry, ledger_time=record.time, amount=record.amount), record.as_paid(incomplete[place])
+        )
     return answers

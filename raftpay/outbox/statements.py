@@ -10,7 +10,7 @@ that must be repeated after a loss (missing.py):
 | name | Unique for a request or a freeze: see names.py. It is NULL in a row of version 1, until that is named. |
 | digest | Set when a request is pruned. It then stands for the body, which is empty. |
 | needs | The number of the entry that must be done first. |
-| due_at | When a worker may take the row. It is NULL if the row is answered, or parked behind another. |
+| due_at | When a worker may take the row. It is NULL if the row is answered or parked, and negative after `add_many`. |
 | behind | The number of the row behind which this one is parked, if that makes its account or its target. |
 | is_blocking | Rows may be parked behind this one, so whoever answers it must wake them. |
 | answered_at | When the row stopped waiting. |
@@ -22,9 +22,10 @@ that must be repeated after a loss (missing.py):
 | repeated_at | When the ledger carried it out again after a loss. `ledger_time` keeps the original order. |
 
 `raftpay_state` has a single row, which `OutboxState` in store.py describes. `raftpay_subscription` has a row for each
-handler of events and each kind that it wants, with the time when that was added. Version 1 lacks that table, and the
-columns `name`, `digest`, `behind`, `repeated_at`, `stalled`, `sender` and `decision`. A migration only adds them, and
-the first process of version 2 that sends anything raises the number.
+handler of events and each kind and prefix that it wants, with the time when that was added. balances.py describes
+`raftpay_balance` and `raftpay_position`. Version 1 lacks those three tables, and the columns `name`, `digest`,
+`amount`, `behind`, `repeated_at`, `stalled`, `sender` and `decision`. A migration only adds them, and the first process
+of version 2 that sends anything raises the number.
 
 A transaction that writes does so in its first statement, because SQLite cannot wait for a lock that it needs later.
 A list is passed as the JSON parameter `rows`, so that each statement has one text, and the database can keep its plan.
@@ -36,7 +37,7 @@ from typing import Final
 VERSION: Final = 2
 # The columns with the fields of OutboxEntry.
 ENTRY: Final = """number, key, kind, request_id, body, handler, data, added_at, state, result, error, attempts,
-    ledger_time"""
+    ledger_time, amount"""
 
 _ROWS: Final = "jsonb_array_elements(CAST(CAST(:rows AS TEXT) AS JSONB))"
 # With `IN`, PostgreSQL would expect a hundred rows or more, and read a small table in full for a single one.
@@ -116,10 +117,19 @@ ADD: Final = f"""INSERT INTO raftpay_outbox (name, key, kind, request_id, body, 
         AND NOT EXISTS (SELECT 1 FROM raftpay_outbox {_BY_UNNAMED} WHERE {IS_UNNAMED}
             AND request_id = CAST(:request_id AS TEXT) AND {_NAME_IN_BODY} = CAST(:name AS TEXT))
     ON CONFLICT (name) DO NOTHING RETURNING number, added_at"""
-FIND: Final = _find(f"{ENTRY}, digest, name IS NOT NULL")
+FIND: Final = _find(f"{ENTRY}, digest, name IS NOT NULL, as_paid")
+# Takes the name, id, place, kind and body of each row. Its negative `due_at` lets other entries go first.
+ADD_MANY: Final = f"""INSERT INTO raftpay_outbox (name, key, kind, request_id, body, handler, data, traceparent,
+        ledger_time, {_NEW})
+    SELECT v.value ->> 0, v.value ->> 1, v.value ->> 3, v.value ->> 1, v.value ->> 4, :handler, 'null',
+        CAST(:traceparent AS TEXT), 0, {_NOW}, {_NOW} - {2**63 - 1}, 'waiting', '', '', 0, FALSE, FALSE
+    FROM {_ROWS} v WHERE v.value ->> 0 NOT IN (SELECT name FROM ({_find("number")}) known)
+    ORDER BY CAST(v.value ->> 2 AS BIGINT) ON CONFLICT (name) DO NOTHING RETURNING name, number, added_at"""
+TAKE_BACK: Final = f"DELETE FROM raftpay_outbox WHERE {_IS_LISTED}"
 UNNAMED: Final = f"""SELECT request_id FROM raftpay_outbox {_BY_UNNAMED}
     WHERE {IS_UNNAMED} ORDER BY request_id LIMIT :limit"""
 NAME: Final = f"""UPDATE raftpay_outbox SET name = v.value ->> 1, handler = v.value ->> 2,
+        amount = COALESCE(amount, CAST(v.value ->> 4 AS BIGINT)),
         result = CASE WHEN state = 'waiting' AND result = '' THEN v.value ->> 3 ELSE result END
     FROM (SELECT value FROM {_ROWS}) v WHERE {_IS_LISTED_AND_UNLOCKED} AND number = {_NUMBER}
         AND COALESCE(name, '') = '' RETURNING number"""
@@ -147,7 +157,8 @@ _AS_PAID: Final = "as_paid = COALESCE(v.value ->> 3, as_paid)"
 # A missing row can be answered only by setting it aside, and must then not be repeated.
 ANSWER: Final = f"""UPDATE raftpay_outbox
     SET ledger_time = CAST(v.value ->> 2 AS BIGINT), {_AS_PAID}, state = v.value ->> 4, result = v.value ->> 5,
-        error = '', answered_at = {_NOW}, due_at = NULL, behind = NULL, is_missing = FALSE
+        amount = CAST(v.value ->> 6 AS BIGINT), error = '', answered_at = {_NOW}, due_at = NULL, behind = NULL,
+        is_missing = FALSE
     FROM (SELECT value FROM {_ROWS}) v WHERE {_IS_LISTED} AND {_IS_SAME_ROW} AND {_MAY_ANSWER}
     RETURNING number, is_blocking"""
 # A request whose handler has failed is paid all the same, so its time is stored for the comparison after a loss.
@@ -161,10 +172,10 @@ PROBE: Final = "SELECT 1"
 # The worker's queue. A row that must wait for another is parked, so that no claim has to pass it again.
 
 _IS_DUE: Final = f"due_at <= {_NOW} - :age"
-IS_ANY_DUE: Final = f"SELECT number FROM raftpay_outbox WHERE {_IS_DUE} ORDER BY due_at LIMIT 1"
+FIRST_DUE: Final = f"SELECT due_at FROM raftpay_outbox WHERE {_IS_DUE} ORDER BY due_at LIMIT 1"
 # The lease only keeps workers from doing the same work. Nothing is wrong if two of them do.
 CLAIM: Final = f"""UPDATE raftpay_outbox SET due_at = {_NOW} + :lease
-    WHERE number {_AMONG}SELECT number FROM raftpay_outbox WHERE {_IS_DUE}
+    WHERE number {_AMONG}SELECT number FROM raftpay_outbox WHERE {_IS_DUE} AND due_at >= :first
         ORDER BY due_at LIMIT :limit {_LOCKED} SKIP LOCKED))
     RETURNING number, key"""
 # This locks the rows, so whoever answers one of them later sees both the mark and the parked rows.
@@ -190,7 +201,8 @@ IN_REVIEW: Final = f"""SELECT {ENTRY} FROM raftpay_outbox
     WHERE state = 'review' AND number > :number ORDER BY number LIMIT :limit"""
 # The lineage keeps an answer from before a loss out, which the comparison would not see.
 RESOLVE: Final = f"""UPDATE raftpay_outbox
-    SET state = :state, ledger_time = :ledger_time, as_paid = CAST(:as_paid AS TEXT), answered_at = {_NOW}
+    SET state = :state, ledger_time = :ledger_time, amount = CAST(:amount AS BIGINT), as_paid = CAST(:as_paid AS TEXT),
+        answered_at = {_NOW}
     WHERE number = :number AND state = 'review'
         AND EXISTS (SELECT 1 FROM raftpay_state WHERE pause = '' AND lineage = :lineage {_LOCKED})
     RETURNING number"""
@@ -234,6 +246,27 @@ ADD_UNDOING: Final = f"""INSERT INTO raftpay_outbox (key, kind, request_id, body
     SELECT key, 'undo', request_id, body, handler, data, 0, {_NEW_VALUES}
     FROM raftpay_outbox WHERE {_IS_LOST_EVENT} AND state = 'done' ORDER BY number DESC"""
 WAKE_ALL: Final = "UPDATE raftpay_outbox SET due_at = added_at WHERE answered_at IS NULL AND due_at IS NULL"
+
+# The table of balances.
+
+POSITION: Final = "SELECT prefixes, cursor, ledger_time FROM raftpay_position"
+MOVE_POSITION: Final = """INSERT INTO raftpay_position AS p (id, prefixes, cursor, ledger_time)
+    SELECT 1, :prefixes, :cursor, :time
+    WHERE CAST(:old_cursor AS TEXT) = '' OR EXISTS (SELECT 1 FROM raftpay_position)
+    ON CONFLICT (id) DO UPDATE SET prefixes = excluded.prefixes, cursor = excluded.cursor,
+        ledger_time = excluded.ledger_time WHERE p.cursor = :old_cursor AND p.prefixes = :old_prefixes
+    RETURNING id"""
+CLEAR_POSITION: Final = "DELETE FROM raftpay_position"
+CLEAR_BALANCES: Final = "DELETE FROM raftpay_balance"
+DELETE_BALANCES: Final = "DELETE FROM raftpay_balance WHERE strpos(id, :prefix) = 1"
+PUT_BALANCES: Final = f"""INSERT INTO raftpay_balance (id, currency, balance, debits_pending, credits_pending, status)
+    SELECT v.value ->> 0, v.value ->> 1, CAST(v.value ->> 2 AS BIGINT), CAST(v.value ->> 3 AS BIGINT),
+        CAST(v.value ->> 4 AS BIGINT), v.value ->> 5 FROM {_ROWS} v WHERE TRUE
+    ON CONFLICT (id) DO UPDATE SET balance = excluded.balance, debits_pending = excluded.debits_pending,
+        credits_pending = excluded.credits_pending"""
+PUT_STATUSES: Final = f"""UPDATE raftpay_balance SET status = v.value ->> 1 FROM (SELECT value FROM {_ROWS}) v
+    WHERE raftpay_balance.id {_AMONG}SELECT v.value ->> 0 FROM {_ROWS} v)) AND raftpay_balance.id = v.value ->> 0
+        AND status <> v.value ->> 1"""
 
 # After a loss.
 
@@ -291,3 +324,15 @@ GIVE_UP: Final = f"""UPDATE raftpay_outbox
 RESUME: Final = """UPDATE raftpay_state SET pause = '', lineage = :lineage, ancestry = :ancestry, decision = NULL
     WHERE compared_lineage = :lineage AND COALESCE(decision, '') = :decision
         AND NOT EXISTS (SELECT 1 FROM raftpay_outbox WHERE is_missing)"""
+
+# Comparing with the ledger.
+
+BALANCES_AND_POSITION: Final = """SELECT p.prefixes, p.cursor, p.ledger_time,
+        b.id, b.currency, b.balance, b.debits_pending, b.credits_pending, b.status
+    FROM raftpay_position p LEFT JOIN raftpay_balance b ON TRUE"""
+TO_CHECK: Final = f"""SELECT {LOST_ENTRY} FROM raftpay_outbox
+    WHERE number > :number AND kind = 'request' AND digest IS NULL AND state <> 'review'
+        AND (answered_at IS NULL OR answered_at >= :since)
+    ORDER BY number LIMIT :limit"""
+STILL_WAITING: Final = f"SELECT number, request_id FROM raftpay_outbox WHERE {_IS_LISTED} AND state = 'waiting'"
+FIRST_ADDED: Final = "SELECT (SELECT added_at FROM raftpay_outbox ORDER BY number LIMIT 1)"

@@ -5,7 +5,7 @@ them, because a worker cannot tell a handler that was removed from one that is n
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final, Literal, get_args
 
 from raftpay import Change
@@ -26,28 +26,49 @@ _RENEW_S: Final = 5.0
 _DOUBT_S: Final = 60.0
 
 
+def is_about(event: Change, topic: str) -> bool:
+    kind, _, prefix = topic.partition(" ")
+    return event.kind == kind and any(id_.startswith(prefix) for id_ in (event.account_id, *_accounts_of(event)))
+
+
+def _accounts_of(event: Change) -> list[str]:
+    legs = event.transaction.legs if event.transaction else filter(None, [event.transfer])
+    return [id_ for leg in legs for id_ in (leg.debit_account, leg.credit_account)]
+
+
 class EventHandlers:
-    """The names of the handlers for each kind of event, each with the function that gives an event's key."""
+    """This process's handlers. A *topic* is a kind of event, which a space and a prefix of accounts may follow."""
 
     def __init__(self, events_from: EventsFrom) -> None:
         if events_from not in get_args(EventsFrom.__value__):
             raise OutboxError(f"events_from: found {events_from!r}, expected 'start' or 'end'")
         self.events_from = events_from
-        self.by_kind: dict[str, dict[str, Callable[[Change], str]]] = {}
+        # For each kind, the names of its handlers, each with its topics and the function that gives an event's key.
+        self.by_kind: dict[str, dict[str, tuple[list[str], Callable[[Change], str]]]] = {}
 
-    def subscribe(self, kinds: tuple[str, ...], name: str, key: Callable[[Change], str]) -> None:
+    def subscribe(
+        self, kinds: tuple[str, ...], name: str, key: Callable[[Change], str], prefixes: tuple[str, ...]
+    ) -> None:
         if not kinds or any(kind not in KINDS for kind in kinds):
             raise OutboxError(f"on_event: found {list(kinds)}, expected one or more of {', '.join(KINDS)}")
         for kind in kinds:
-            self.by_kind.setdefault(kind, {})[name] = key
+            self.by_kind.setdefault(kind, {})[name] = [f"{kind} {prefix}".rstrip() for prefix in prefixes], key
+
+    def wanting(self, event: Change) -> Iterator[tuple[str, Callable[[Change], str]]]:
+        """Yield the name and key function of each handler that wants the event."""
+        for name, (topics, key) in self.by_kind.get(event.kind, {}).items():
+            if any(is_about(event, topic) for topic in topics):
+                yield name, key
 
     def begin_at_end(self) -> bool:
         return bool(self.by_kind) and self.events_from == "end"
 
     @property
     def pairs(self) -> list[tuple[str, str]]:
-        """Each handler's name with each of its kinds. They are sorted, so that two processes lock them in one order."""
-        return sorted((name, kind) for kind, names in self.by_kind.items() for name in names)
+        """Each handler's name with each of its topics. They are sorted, so that all processes lock them in order."""
+        return sorted(
+            (name, topic) for names in self.by_kind.values() for name, (topics, _) in names.items() for topic in topics
+        )
 
 
 class Subscriptions[Tx]:

@@ -1,11 +1,13 @@
-"""One round of a worker: it looks for a loss, tidies old rows, copies events, and sends the entries that are due."""
+"""One round of a worker: it looks for a loss, copies balances and events, tidies, and sends the due entries."""
 
 import time
 from enum import IntEnum
+from functools import partial
 from typing import Final
 
 from raftpay import ClientError
 from raftpay.outbox import statements
+from raftpay.outbox.balances import BalanceTable
 from raftpay.outbox.binding import DEADLINE_S, LedgerBinding
 from raftpay.outbox.entries import OutboxEntry, OutboxError
 from raftpay.outbox.events import EventCopier
@@ -19,6 +21,8 @@ from raftpay.outbox.upkeep import tidy
 _CHECK_S: Final = 5.0
 # If a worker dies, others take its entries after this time.
 _LEASE_NS: Final = int(2e9 * DEADLINE_S)
+# The entries of `add_many` get what others leave of a batch, and at least this much.
+_BULK_SHARE: Final = BATCH // 4
 
 
 class RoundProgress(IntEnum):
@@ -36,6 +40,7 @@ class OutboxWorker[Tx]:
         sender: Sender[Tx],
         *,
         events: EventCopier[Tx],
+        balances: BalanceTable[Tx],
         recovery: LossRecovery[Tx],
         keep_s: float,
     ) -> None:
@@ -43,6 +48,7 @@ class OutboxWorker[Tx]:
         self._binding = binding
         self._sender = sender
         self._events = events
+        self._balances = balances
         self._recovery = recovery
         self._keep_s = keep_s
         self._next_check_s = 0.0
@@ -75,21 +81,26 @@ class OutboxWorker[Tx]:
             self._next_check_s = time.monotonic() + _CHECK_S
             self._may_tidy = not await self._recovery.check()
             state = await self._binding.state()
+        has_more = await self._balances.update()
         if state.pause:
             return None
         if self._may_tidy:
             self._may_tidy = False  # After an error, the chores wait for the next check.
             self._may_tidy = await tidy(self._store, self._keep_s)
-        has_more = await self._events.read(state, lacking) or self._may_tidy
+        has_more |= await self._events.read(state, lacking) or self._may_tidy
         return RoundProgress.MORE if has_more else RoundProgress.NONE
 
     async def _send_due(self, age_s: float) -> RoundProgress:
         age = int(age_s * 1e9)
         # An idle worker only reads, so that it never takes the one lock of an SQLite database.
-        if not await self._store.run(statements.IS_ANY_DUE, age=age):
+        if not (rows := await self._store.run(statements.FIRST_DUE, age=age)):
             return RoundProgress.NONE
+        ((first_due_at,),) = rows
         async with self._store.transaction() as tx:
-            claimed = await self._store.execute(tx, statements.CLAIM, age=age, lease=_LEASE_NS, limit=BATCH)
+            claim = partial(self._store.execute, tx, statements.CLAIM, age=age, lease=_LEASE_NS)
+            claimed = [*await claim(first=0, limit=BATCH - _BULK_SHARE)]
+            if first_due_at < 0 or len(claimed) == BATCH - _BULK_SHARE:
+                claimed += await claim(first=-(2**63), limit=BATCH - len(claimed))
             read = await self._sender.read(tx, [(number, key) for number, key in claimed])
             if read.lineage is None:
                 await self._store.execute(tx, statements.RELEASE, rows=[[number] for number, _ in claimed])

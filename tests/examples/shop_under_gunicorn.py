@@ -12,7 +12,7 @@ shop = get_wsgi_application()
 
 from store.models import outbox  # noqa: E402  Django must be set up first
 
-from raftpay.outbox.django.models import EntryRow  # noqa: E402
+from raftpay.outbox.django.models import Entry  # noqa: E402
 
 connection.settings_dict["OPTIONS"]["timeout"] = 60
 call_command("migrate", run_syncdb=True, verbosity=0)
@@ -25,6 +25,6 @@ connection.close()
 
 def application(environ, start_response):
     response = shop(environ, lambda status, headers: start_response(status, [*headers, ("Worker", str(os.getpid()))]))
-    for key in list(EntryRow.objects.filter(state="waiting").values_list("key", flat=True)):
+    for key in list(Entry.objects.filter(state="waiting").values_list("key", flat=True)):
         outbox.flush(key, 60)
     return response

@@ -16,7 +16,7 @@ from django.db import connection
 django.setup()
 from store.models import Order, outbox, place_order, top_up  # noqa: E402 - models need the set-up
 
-from raftpay.outbox.django.models import EntryRow  # noqa: E402
+from raftpay.outbox.django.models import Entry  # noqa: E402
 
 rng = random.Random(1)
 
@@ -44,7 +44,7 @@ def drain():
     crashes = 0
     while outbox.health().waiting:
         # This ends the lease of the worker that was killed.
-        EntryRow.objects.filter(due_at__isnull=False).update(due_at=0)
+        Entry.objects.filter(due_at__isnull=False).update(due_at=0)
         run_worker_until_statement(rng.randint(10, 40))
         crashes += 1
     return crashes
@@ -61,5 +61,5 @@ crashes += drain()
 for order in orders[::3]:
     order.refund(1)
 crashes += drain()
-results = list(EntryRow.objects.values_list("result", flat=True))
+results = list(Entry.objects.values_list("result", flat=True))
 print(json.dumps({"crashes": crashes, "results": results, "orders": list(Order.objects.values())}))

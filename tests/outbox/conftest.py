@@ -11,7 +11,7 @@ from tests.outbox.application import NotingApplication, create_tables
 from tests.outbox.postgres import new_database, running_postgres
 from tests.outbox.setups import SETUPS
 
-TABLES = ("raftpay_outbox", "raftpay_state", "raftpay_subscription", "handled")
+TABLES = ("raftpay_outbox", "raftpay_state", "raftpay_subscription", "raftpay_balance", "raftpay_position", "handled")
 
 
 @pytest.fixture(scope="session")

@@ -10,9 +10,9 @@ from raftpay import AsyncClient, Client
 from raftpay.outbox.api import AsyncOutboxBase, OutboxBase, OutboxOptions
 from raftpay.outbox.entries import OutboxError
 from raftpay.outbox.sqlalchemy.adapter import AsyncAdapter, BlockingAdapter
-from raftpay.outbox.sqlalchemy.tables import add_tables
+from raftpay.outbox.sqlalchemy.tables import OutboxTables, add_tables
 
-__all__ = ["AsyncOutbox", "Outbox", "add_tables"]
+__all__ = ["AsyncOutbox", "Outbox", "OutboxTables", "add_tables"]
 
 
 class Outbox(OutboxBase[Session]):

@@ -22,7 +22,7 @@ from raftpay.outbox.sqlalchemy.sqlite import guard_savepoints, is_autocommitting
 from raftpay.outbox.sqlalchemy.tables import entries_table
 from raftpay.outbox.store import Rows, in_dialect, sqlite_timeout
 
-_TABLE_NAME: Final = re.compile(r"\braftpay_(?:outbox|state|subscription)\b")
+_TABLE_NAME: Final = re.compile(r"\braftpay_(?:outbox|state|subscription|balance|position)\b")
 # While a handler runs, a list with the only connection on which it may write. The list is emptied afterwards, because
 # a task that the handler has started keeps a copy of the context.
 _writable: Final[ContextVar[list[Connection] | None]] = ContextVar("raftpay_outbox_handler", default=None)

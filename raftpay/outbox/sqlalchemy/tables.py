@@ -1,6 +1,6 @@
 """Declares the outbox's tables for SQLAlchemy, and remembers in which schema they are. statements.py describes them."""
 
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from sqlalchemy import BigInteger, Boolean, Column, Index, Integer, MetaData, Table, Text, text
 from sqlalchemy.schema import conv
@@ -13,8 +13,21 @@ _ENTRIES: Final = "raftpay_outbox"
 _declared: Final[dict[str | None, Table]] = {}
 
 
-def add_tables(metadata: MetaData) -> None:
-    """Declare the outbox's three tables beside yours, so that `create_all` or Alembic makes them."""
+class OutboxTables(NamedTuple):
+    """The tables that your queries may read. Only the outbox may write to them.
+
+    entries: has the columns `name`, which is the id of a payment, `state`, `result`, `ledger_time` and `amount`.
+    balances: has `id`, `currency`, `balance`, `debits_pending`, `credits_pending` and `status`.
+    position: has one row, whose `ledger_time` and `cursor` say which instant of the ledger the balances show.
+    """
+
+    entries: Table
+    balances: Table
+    position: Table
+
+
+def add_tables(metadata: MetaData) -> OutboxTables:
+    """Declare the outbox's tables beside yours, so that `create_all` or Alembic makes them."""
 
     def index(name: str, *columns: str, where: str) -> Index:
         # A statement names this one, so no naming convention may change it.
@@ -31,7 +44,10 @@ def add_tables(metadata: MetaData) -> None:
         *required(Text, "key", "kind", "request_id", "body", "handler", "data", "state", "result", "error"),
         *required(BigInteger, "attempts", "added_at", "ledger_time"),
         *required(Boolean, "is_blocking", "is_missing"),
-        *(Column(name, BigInteger) for name in ("due_at", "answered_at", "needs", "sequence", "behind", "repeated_at")),
+        *(
+            Column(name, BigInteger)
+            for name in ("due_at", "answered_at", "needs", "sequence", "behind", "repeated_at", "amount")
+        ),
         *(Column(name, Text) for name in ("lineage", "as_paid", "traceparent", "name", "digest")),
         Index("raftpay_outbox_name", "name", unique=True),
         index("due", "due_at", where="due_at IS NOT NULL"),
@@ -59,6 +75,21 @@ def add_tables(metadata: MetaData) -> None:
         *(Column(name, Text, primary_key=True) for name in ("handler", "kind")),
         *required(BigInteger, "added_at"),
     )
+    balances = Table(
+        "raftpay_balance",
+        metadata,
+        Column("id", Text, primary_key=True),
+        *required(Text, "currency", "status"),
+        *required(BigInteger, "balance", "debits_pending", "credits_pending"),
+    )
+    position = Table(
+        "raftpay_position",
+        metadata,
+        Column("id", Integer, primary_key=True, autoincrement=False),
+        *required(Text, "prefixes", "cursor"),
+        *required(BigInteger, "ledger_time"),
+    )
+    return OutboxTables(_declared[metadata.schema], balances, position)
 
 
 def entries_table(metadata: MetaData | None) -> Table:

@@ -9,6 +9,31 @@ class Migration(migrations.Migration):
     ]
 
     operations = [
+        migrations.RenameModel(old_name="EntryRow", new_name="Entry"),
+        migrations.AlterModelOptions(name="entry", options={"verbose_name_plural": "entries"}),
+        migrations.CreateModel(
+            name="Balance",
+            fields=[
+                ("id", models.TextField(primary_key=True, serialize=False)),
+                ("currency", models.TextField()),
+                ("status", models.TextField()),
+                ("balance", models.BigIntegerField()),
+                ("debits_pending", models.BigIntegerField()),
+                ("credits_pending", models.BigIntegerField()),
+            ],
+            options={"db_table": "raftpay_balance"},
+        ),
+        migrations.CreateModel(
+            name="Position",
+            fields=[
+                ("id", models.IntegerField(primary_key=True, serialize=False)),
+                ("prefixes", models.TextField()),
+                ("cursor", models.TextField()),
+                ("ledger_time", models.BigIntegerField()),
+            ],
+            options={"db_table": "raftpay_position"},
+        ),
+        migrations.AddField(model_name="entry", name="amount", field=models.BigIntegerField(null=True)),
         migrations.CreateModel(
             name="SubscriptionRow",
             fields=[
@@ -27,26 +52,26 @@ class Migration(migrations.Migration):
             },
         ),
         migrations.RemoveIndex(
-            model_name="entryrow",
+            model_name="entry",
             name="raftpay_outbox_answered",
         ),
         migrations.AddField(
-            model_name="entryrow",
+            model_name="entry",
             name="behind",
             field=models.BigIntegerField(null=True),
         ),
         migrations.AddField(
-            model_name="entryrow",
+            model_name="entry",
             name="digest",
             field=models.TextField(null=True),
         ),
         migrations.AddField(
-            model_name="entryrow",
+            model_name="entry",
             name="name",
             field=models.TextField(null=True),
         ),
         migrations.AddField(
-            model_name="entryrow",
+            model_name="entry",
             name="repeated_at",
             field=models.BigIntegerField(null=True),
         ),
@@ -66,7 +91,7 @@ class Migration(migrations.Migration):
             field=models.TextField(null=True),
         ),
         migrations.AddIndex(
-            model_name="entryrow",
+            model_name="entry",
             index=models.Index(
                 condition=models.Q(("kind", "request"), ("name__isnull", True)),
                 fields=["request_id"],
@@ -74,19 +99,19 @@ class Migration(migrations.Migration):
             ),
         ),
         migrations.AddIndex(
-            model_name="entryrow",
+            model_name="entry",
             index=models.Index(
                 condition=models.Q(("behind__isnull", False)), fields=["behind"], name="raftpay_outbox_behind"
             ),
         ),
         migrations.AddIndex(
-            model_name="entryrow",
+            model_name="entry",
             index=models.Index(
                 condition=models.Q(("state", "review")), fields=["number"], name="raftpay_outbox_review"
             ),
         ),
         migrations.AddIndex(
-            model_name="entryrow",
+            model_name="entry",
             index=models.Index(
                 condition=models.Q(
                     ("answered_at__isnull", False),
@@ -98,7 +123,7 @@ class Migration(migrations.Migration):
             ),
         ),
         migrations.AddConstraint(
-            model_name="entryrow",
+            model_name="entry",
             constraint=models.UniqueConstraint(fields=("name",), name="raftpay_outbox_name"),
         ),
     ]
