@@ -4,8 +4,11 @@ An order is a row, a payment and a fee. The fee goes to a random account, or to 
 the orders through SQLAlchemy, with a thread or a task for each caller. The contestants take turns:
 
     postgres   the row and the function of bench/postgres/schema.sql, in one transaction
-    wait       the row and `add`, and then `wait`, whose handler updates the row. A worker runs beside it.
-    queue      the same without `wait`. The time runs until the worker has handled everything.
+    wait       `add` and the row, which refers to its entry, and then `wait`. A worker runs beside it.
+    queue      the same without `wait`. The time runs until the worker has sent everything.
+    handler    the same as wait, with a handler that updates the row
+
+With --billing, it instead bills that many subscribers, 500 to a transaction, and keeps all balances in the table.
 
 PostgreSQL is one server without standbys, and the ledger has three nodes. Processor time counts all of them.
 """
@@ -20,12 +23,12 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from itertools import product
+from itertools import batched, product
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 from uuid import uuid7
 
-from sqlalchemy import MetaData, create_engine, text
+from sqlalchemy import MetaData, NullPool, create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
@@ -38,10 +41,18 @@ from raftpay.outbox import OutboxEntry
 from raftpay.outbox.sqlalchemy import AsyncOutbox, Outbox, add_tables
 
 ACCOUNTS: Final = 10_000
-CONTESTANTS: Final = ("postgres", "wait", "queue")
+CONTESTANTS: Final = ("postgres", "wait", "queue", "handler")
 _ORDER: Final = text("INSERT INTO orders VALUES (:id, 'new')")
-_SETTLE: Final = text("UPDATE orders SET state = :state WHERE id = CAST(:id AS uuid)")
+_OUTBOX_ORDER: Final = text("INSERT INTO outbox_orders VALUES (:id, 'new')")
+_SETTLE: Final = text("UPDATE outbox_orders SET state = :state WHERE id = :id")
 _BOOK: Final = text("SELECT transaction_of(:ids, CAST(:debits AS bigint[]), CAST(:credits AS bigint[]), '{100,1}')")
+_INVOICES: Final = text("INSERT INTO orders SELECT unnest(CAST(:ids AS uuid[])), 'new'")
+_OUTBOX_INVOICES: Final = text("INSERT INTO outbox_orders SELECT unnest(CAST(:ids AS text[])), 'new'")
+_BOOK_INVOICES: Final = text(
+    """SELECT transaction_of(ARRAY[id, uuidv7()], ARRAY[payer, payer], '{0,1}', '{100,19}')
+    FROM unnest(CAST(:ids AS uuid[]), CAST(:payers AS bigint[])) invoices(id, payer)"""
+)
+_INVOICES_AT_ONCE: Final = 500
 
 
 class OrderCase(NamedTuple):
@@ -81,12 +92,13 @@ def run_threads(url: str, addresses: list[str], case: OrderCase, ends_s: float) 
             count += 1
             order = NewOrder(is_hot=case.is_hot)
             with sessions.begin() as db:
-                db.execute(_ORDER, {"id": order.id})
                 if case.contestant == "postgres":
+                    db.execute(_ORDER, {"id": order.id})
                     db.execute(_BOOK, order.booking())
                     continue
-                entry = outbox.add(db, order.request(), then=settle)
-            if case.contestant == "wait":
+                entry = outbox.add(db, order.request(), then=settle if case.contestant == "handler" else None)
+                db.execute(_OUTBOX_ORDER, {"id": entry.request_id})
+            if case.contestant != "queue":
                 assert outbox.wait(entry, 60).state == "done"
         return count
 
@@ -121,12 +133,13 @@ async def run_tasks(url: str, addresses: list[str], case: OrderCase, ends_s: flo
             count += 1
             order = NewOrder(is_hot=case.is_hot)
             async with sessions.begin() as db:
-                await db.execute(_ORDER, {"id": order.id})
                 if case.contestant == "postgres":
+                    await db.execute(_ORDER, {"id": order.id})
                     await db.execute(_BOOK, order.booking())
                     continue
-                entry = await outbox.add(db, order.request(), then=settle)
-            if case.contestant == "wait":
+                entry = await outbox.add(db, order.request(), then=settle if case.contestant == "handler" else None)
+                await db.execute(_OUTBOX_ORDER, {"id": entry.request_id})
+            if case.contestant != "queue":
                 assert (await outbox.wait(entry, 60)).state == "done"
         return count
 
@@ -143,6 +156,48 @@ async def run_tasks(url: str, addresses: list[str], case: OrderCase, ends_s: flo
     return count
 
 
+def bill(url: str, addresses: list[str] | None, count: int) -> int:
+    """Bill subscribers, with the price and the tax on two accounts. Without `addresses`, PostgreSQL books alone."""
+    engine = create_engine(url)
+    sessions = sessionmaker(engine)
+    with contextlib.ExitStack() as stack:
+        stack.callback(engine.dispose)
+        if addresses:
+            outbox = Outbox(sessions, stack.enter_context(Client(addresses)), balances=[""])
+            stack.callback(outbox.close)
+        for numbers in batched(range(count), _INVOICES_AT_ONCE, strict=False):
+            ids, payers = [str(uuid7()) for _ in numbers], [2 + number % (ACCOUNTS - 2) for number in numbers]
+            with sessions.begin() as db:
+                if addresses:
+                    legs = ([Transfer("", str(payer), "0", 100), Transfer("", str(payer), "1", 19)] for payer in payers)
+                    outbox.add_many(db, map(Transaction, ids, legs, strict=True))
+                    db.execute(_OUTBOX_INVOICES, {"ids": ids})
+                else:
+                    db.execute(_INVOICES, {"ids": ids})
+                    db.execute(_BOOK_INVOICES, {"ids": ids, "payers": payers})
+        while addresses and outbox.work():
+            pass
+        assert not addresses or not outbox.health().waiting
+    return count
+
+
+def compare_billing(database: Database, cluster: LocalCluster, nodes: list[int], options: Any) -> None:
+    def turn(addresses: list[str] | None, count: int) -> float:
+        pids = database.pids + (nodes if addresses else [])
+        return measure(lambda _: bill(database.url(), addresses, count), pids, 0)[1] * count / 1000
+
+    turn(None, _INVOICES_AT_ONCE), turn(cluster.addresses, _INVOICES_AT_ONCE)
+    for _ in range(options.rounds):
+        alone_s, outbox_s = turn(None, options.billing), turn(cluster.addresses, options.billing)
+        print(f"The processor's seconds: postgres {alone_s:.1f}, outbox {outbox_s:.1f}, ratio {outbox_s / alone_s:.1f}")
+    engine = create_engine(database.url(), poolclass=NullPool)
+    with engine.connect() as connection:
+        sizes = "SELECT sum(pg_total_relation_size(oid)) FROM pg_class WHERE relname ^@ 'raftpay_' AND relkind = 'r'"
+        size_bytes = float(connection.scalar(text(sizes)))
+    transfer_count = 2 * (options.rounds * options.billing + _INVOICES_AT_ONCE)
+    print(f"The outbox's tables have {size_bytes / transfer_count / 10:.0f} MB for 100,000 transfers.")
+
+
 @contextlib.contextmanager
 def servers(settings: str) -> Iterator[tuple[Database, LocalCluster]]:
     with tempfile.TemporaryDirectory(prefix="raftpay-bench-") as name, contextlib.ExitStack() as stack:
@@ -155,6 +210,7 @@ def servers(settings: str) -> Iterator[tuple[Database, LocalCluster]]:
         add_tables(metadata := MetaData())
         metadata.create_all(engine := create_engine(database.url()))
         engine.dispose()
+        database.sql("CREATE TABLE outbox_orders (id text PRIMARY KEY REFERENCES raftpay_outbox (name), state text)")
         cluster = stack.enter_context(LocalCluster(Path(name, "raftpay")))
         cluster.wait_ready()
         with Client(cluster.addresses) as client:
@@ -179,6 +235,9 @@ def main(options: Any) -> None:
         for node in cluster.names if options.flush_ms else ():
             cluster.slow(node, Sickness(disk_ms=options.flush_ms))
         nodes = [pid for name in cluster.names if (pid := cluster.pid(name))]
+        if options.billing:
+            compare_billing(database, cluster, nodes, options)
+            return
 
         def turn(case: OrderCase, seconds: float) -> tuple[float, float]:
             def run(ends_s: float) -> int:
@@ -208,6 +267,7 @@ if __name__ == "__main__":
     parser.add_argument("--callers", type=int, nargs="+", default=[1, 32])
     parser.add_argument("--asyncio", action="store_true", help="make the callers tasks instead of threads")
     parser.add_argument("--flush-ms", type=float, default=0, help="add this to each flush of a disk, in both systems")
+    parser.add_argument("--billing", type=int, metavar="SUBSCRIBERS", help="measure a billing run instead of orders")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=3)
     main(parser.parse_args())
