@@ -128,6 +128,19 @@ def test_another_invoice_that_0_14_0_has_called_a_duplicate_is_no_longer_called_
     assert (answers(office, invoice(7102, "M3"), "--owed", "1"), office.has("ann")) == (["ACSC"], [2])
 
 
+@pytest.mark.parametrize("commit", [V0_13, V0_14])
+def test_asking_again_about_an_old_rejection_does_not_hide_the_payment_that_replaced_it(office, pay_then, commit):
+    def run(number, message_id):
+        return pain001(Payment("1", "ann", "1.00", f"run {number}", "poor"), message_id=message_id).decode()
+
+    pay_then(commit, run(41, "M1"), paid_count=0, is_whole=True)
+    office.fund()
+    pay_then(commit, run(42, "M2"), is_whole=True)
+
+    assert answers(office, run(41, "M1")) == ["AM04"]
+    assert (answers(office, run(41, "M3")), office.has("ann")) == (["NARR"], [1])
+
+
 @pytest.mark.parametrize(("commit", "error"), [(V0_13, "#N/A"), (V0_14, "#SAKNAS!")])
 @pytest.mark.parametrize(("column", "then", "now"), [("id", "", []), ("Nr", "--run a --new --key Nr", ["--run", "a"])])
 def test_a_line_that_was_paid_under_an_error_is_not_paid_again_once_repaired(

@@ -6,6 +6,8 @@ that id once. The other message's payment stays pending, and duplicates.py judge
 A payment that is a few days late also claims today's date, so that exports of different days are kept apart too.
 
 The payment cannot have that id itself. A rejection would spend it, although a later message may make the payment.
+
+Once duplicates.py has judged a payment, its `target_id` lists the id for a record of its rejection, then its claims.
 """
 
 from collections.abc import Iterator, Sequence
@@ -34,20 +36,14 @@ def claim_id(payment: Transfer, key: str) -> str:
     return f"{ISO_PREFIX}{payment.debit_account}:{key[:16]}:{int(key[16:], 16) % 10**8:08}"
 
 
-def rejection_id(payment: Transfer, end_to_end_id: str) -> str:
-    """Return the id of the record that has the date of the first such payment that the ledger rejected."""
-    return claim_id(payment, claim_key(payment, end_to_end_id, "rejected"))
-
-
-def text_rejection_id(payment: Transfer) -> str:
-    """Return the id of the record which says that the ledger rejected a payment with this text and date."""
-    return rejection_id(payment, f"\0{full_text(payment)}\0{(payment.metadata or {})[DAY]}")
+def rejection_key(payment: Transfer, end_to_end_id: str) -> str:
+    """Return the key of the record of such a payment's first rejection. Without an id, its text and date count."""
+    return claim_key(payment, end_to_end_id or f"\0{full_text(payment)}\0{(payment.metadata or {})[DAY]}", "rejected")
 
 
 def with_claims(payments: Sequence[Transfer]) -> Iterator[Transfer]:
     """Yield a chain for each payment. The claims come first, so that no other refusal hides a taken one."""
     for payment in payments:
-        yield from (
-            register_record(claim, payment.id, flags=TransferFlag.LINKED) for claim in payment.target_id.split()
-        )
+        for claim in payment.target_id.split()[1:]:
+            yield register_record(claim, payment.id, flags=TransferFlag.LINKED)
         yield replace(payment, target_id="")

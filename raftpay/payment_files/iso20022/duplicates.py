@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from raftpay.client import AsyncClient, ReadOptions
 from raftpay.model import Transfer, TransferRecord
-from raftpay.payment_files.iso20022.claims import claim_id, claim_key, occurrence_key, rejection_id, text_rejection_id
+from raftpay.payment_files.iso20022.claims import claim_id, claim_key, occurrence_key, rejection_key
 from raftpay.payment_files.iso20022.earlier_payments import EarlierPayment, day_number, find_earlier, movement
 from raftpay.payment_files.iso20022.message import IsoMessage
 from raftpay.payment_files.iso20022.submission import EXPIRED, MessageRecord
@@ -131,11 +131,14 @@ class _Judge:
                 if is_certain or number not in self._message.owed:
                     judged.rejections.append(_rejection(number, payment.id, earlier[0], is_certain=is_certain))
                     continue
-            if payment.id in self._paid_ids or payment.id in alike:
+            # A rejection that is recorded only now would seem to be later than the payment that may have replaced it.
+            if payment.id in self._paid_ids or (earlier and refusals[payment.id] and not own_id(payment)):
+                payment = replace(payment, target_id="")
+            elif payment.id in alike:
                 # A claim that a known payment holds has done its job, and must not stop this payment.
-                claims = () if payment.id in self._paid_ids else payment.target_id.split()
+                rejection, *claims = payment.target_id.split()
                 free = [id_ for id_ in claims if not ((claim := records[id_]) and claim.reference in self._paid_ids)]
-                payment = replace(payment, target_id=" ".join(free))
+                payment = replace(payment, target_id=" ".join([rejection, *free]))
             judged.items.append(payment)
             judged.lines.append(number)
         judged.rejections.sort()
@@ -143,24 +146,29 @@ class _Judge:
 
     def _is_resent(self, payment: Transfer, closest: EarlierPayment, records: dict[str, TransferRecord | None]) -> bool:
         """Return whether the ledger has rejected this very text, and no payment since can have taken its place."""
-        rejected = records.get(text_rejection_id(payment))
+        rejected = records.get(_text_rejection_id(payment) if own_id(payment) else payment.target_id.split()[0])
         if rejected is None or full_text(closest.record) == full_text(payment):
             return False
         return self._resemblances.are_before(payment, rejected)
 
 
 def _evidence_ids(payment: Transfer, earlier: list[EarlierPayment]) -> list[str]:
-    """Return the ids of the payment's claims, and of whatever else `_is_resent` and `_is_certain` read."""
-    claim_ids = payment.target_id.split()
-    if earlier and own_id(payment) and own_id(earlier[0].record):
-        return [*claim_ids, earlier[0].record.id, rejection_id(payment, own_id(payment))]
-    return [*claim_ids, text_rejection_id(payment)]
+    """Return the ids of the payment's rejection and claims, and of what else `_is_resent` or `_is_certain` reads."""
+    ids = payment.target_id.split()
+    if earlier and own_id(payment):
+        ids.append(earlier[0].record.id if own_id(earlier[0].record) else _text_rejection_id(payment))
+    return ids
+
+
+def _text_rejection_id(payment: Transfer) -> str:
+    """Return the id under which the payment was rejected if it shared its EndToEndId with a whole message then."""
+    return claim_id(payment, rejection_key(payment, ""))
 
 
 def _is_certain(payment: Transfer, earlier: list[EarlierPayment], records: dict[str, TransferRecord | None]) -> bool:
     if len(earlier) > 1 or not own_id(payment) or not own_id(earlier[0].record):
         return False
-    claim, *_, paid, rejected = (records[id_] for id_ in _evidence_ids(payment, earlier))
+    rejected, claim, *_, paid = (records[id_] for id_ in _evidence_ids(payment, earlier))
     metadata = payment.metadata or {}
     # If an equal payment for another date was rejected, this may be that one, sent again.
     is_resent = rejected is not None and rejected.reference != metadata[DAY]
@@ -207,7 +215,7 @@ async def screen(
     judge = _Judge(client, message, found, _Resemblances(others, since_day), how)
     occurrences, today = Counter[str](), str(due_clock(message.clock).now.date())
     for batch in batches:
-        claiming = [_with_more_claims(each, today, occurrences) for each in _payments_of(batch, message)]
+        claiming = [_with_record_ids(each, today, occurrences) for each in _payments_of(batch, message)]
         yield await judge.judge(batch, claiming)
         await asyncio.sleep(0)
 
@@ -220,17 +228,19 @@ def _payments_of(batch: LineBatch, message: IsoMessage) -> list[Transfer]:
     return [replace(payment, metadata=(payment.metadata or {}) | {GENERIC_ID: "true"}) for payment in payments]
 
 
-def _with_more_claims(payment: Transfer, today: str, occurrences: Counter[str]) -> Transfer:
-    """Add the claims that another export of the payment has too, although its date or generic id has changed."""
+def _with_record_ids(payment: Transfer, today: str, occurrences: Counter[str]) -> Transfer:
+    """Add its rejection's id, and the claims that another export shares although its date or generic id differs."""
     day, end_to_end_id = (payment.metadata or {})[DAY], own_id(payment)
     days = [] if end_to_end_id else [day]
     if 0 < day_number(today) - day_number(day) <= NEAR_DAYS:
         days.append(today)
-    claim_ids = [payment.target_id]
-    for each in days:
-        key = claim_key(payment, end_to_end_id or f"\0{payment.reference}", each)
+    claim_keys = (claim_key(payment, end_to_end_id or f"\0{payment.reference}", each) for each in days)
+    ids = []
+    for key in (rejection_key(payment, end_to_end_id), *claim_keys):
         if not end_to_end_id:
+            # Each of several equal payments has its own records, so one rejection excuses only one of them.
             occurrences[payment.debit_account + key] += 1
             key = occurrence_key(key, occurrences[payment.debit_account + key])
-        claim_ids.append(claim_id(payment, key))
-    return replace(payment, target_id=" ".join(claim_ids))
+        ids.append(claim_id(payment, key))
+    rejection, *claims = ids
+    return replace(payment, target_id=" ".join([rejection, payment.target_id, *claims]))

@@ -14,7 +14,7 @@ from the message alone, so they are the same on every machine and through every 
 A pain.001's own payment ids are not used, because programs repeat EndToEndIds and generate new UETRs at each export.
 duplicates.py compares its payments with earlier ones instead.
 
-Until `submission.send` removes them, a transfer carries its claims' ids in `target_id`, and its expiry in `timestamp`.
+Until `submission.send` removes them, a transfer carries ids of claims.py in `target_id`, and its expiry in `timestamp`.
 
 Errors carry ISO 20022's reason codes: FF01 (invalid format), CH21 (a required element is missing), AM03 (currency),
 AM10 (control sum), AM18 (number of payments) and DT01 (date).
@@ -292,10 +292,8 @@ class IsoMessage:
         end_to_end_id, metadata = identifiers.end_to_end_id, (transfer.metadata or {}) | {values.DAY: day}
         if self._is_generic(end_to_end_id, fields.get("Cdtr/Nm", "")):
             metadata[values.GENERIC_ID] = "true"
-        ultimate_debtor = fields.get("UltmtDbtr/Nm") or block.get("UltmtDbtr/Nm", "")
-        details = ultimate_debtor, fields.get("UltmtCdtr/Nm", ""), block.get("ReqdExctnDt/DtTm", "")
-        if any(details):
-            metadata[values.DETAILS] = digest("\0".join(details))
+        if details := [pair for pair in (block | fields).items() if pair[0].startswith(("Ultmt", "ReqdExctnDt/DtTm"))]:
+            metadata[values.DETAILS] = digest("\0".join(map(" ".join, sorted(details))))
         key = claim_key(transfer, end_to_end_id, day)
         if end_to_end_id != values.NOT_PROVIDED:
             self._first_end_to_end_id = self._first_end_to_end_id or end_to_end_id

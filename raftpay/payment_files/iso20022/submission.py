@@ -29,7 +29,7 @@ from raftpay.errors import ConfigError, OutcomeUnknown, Rejected
 from raftpay.model import Account, CreateTransferResult, Transfer, TransferFlag, TransferQuery, TransferRecord
 from raftpay.model.file_records import ISO_PREFIX
 from raftpay.payment_files.iso20022 import values
-from raftpay.payment_files.iso20022.claims import rejection_id, text_rejection_id, with_claims
+from raftpay.payment_files.iso20022.claims import with_claims
 from raftpay.payment_files.iso20022.message import TX_PREFIX, IsoMessage, message_digest
 from raftpay.payment_files.iso20022.values import DAY, DONE
 from raftpay.payment_files.iso20022.xml_parser import ORDER, MessageError
@@ -195,15 +195,14 @@ async def _send_with_claims(client: AsyncClient, payments: Sequence[Transfer], d
     outcomes = await client.create_transfers(list(with_claims(payments)), deadline_s=deadline_s)
     results, rejections, end = bytearray(), [], 0
     for payment in payments:
-        start, end = end, end + len(payment.target_id.split()) + 1
+        ids = payment.target_id.split()
+        start, end = end, end + len(ids[1:]) + 1
         result = outcomes.numbers[end - 1] if outcomes.are_ok else _result_of(payment, outcomes[end - 1])
         if result == _R.LINKED_EVENT_FAILED:
             is_taken = any(outcomes[at].result.wire_name.startswith("exists") for at in range(start, end))
             result = CLAIM_TAKEN if is_taken else CLAIM_REFUSED
-        elif result not in (_R.CREATED, _R.EXISTS, EXPIRED):
-            own_id = values.own_id(payment)
-            record_id = rejection_id(payment, own_id) if own_id else text_rejection_id(payment)
-            rejections.append(register_record(record_id, (payment.metadata or {})[DAY]))
+        elif ids and result not in (_R.CREATED, _R.EXISTS, EXPIRED):
+            rejections.append(register_record(ids[0], (payment.metadata or {})[DAY]))
         # An old message has spent the id of a payment that it took for a duplicate.
         results.append(_R.ID_ALREADY_FAILED if result == EXPIRED else result)
     await client.create_transfers(rejections, deadline_s=deadline_s)

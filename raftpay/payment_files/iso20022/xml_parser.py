@@ -56,6 +56,10 @@ def _account(element: str) -> tuple[str, ...]:
     return _under(element, "Id/IBAN", "Id/Othr/Id", "Ccy")
 
 
+def _party(element: str) -> tuple[str, ...]:
+    return _under(element, "Nm", *_under("Id/OrgId", "AnyBIC", "BICOrBEI", "LEI", "Othr*/Id"), "Id/PrvtId/Othr*/Id")
+
+
 def agent_paths(element: str) -> tuple[str, ...]:
     """Return the XML paths below `element` that can identify a bank, in order of preference."""
     return _under(f"{element}/FinInstnId", "BICFI", "ClrSysMmbId/MmbId", "LEI", "Nm", "Othr/Id")
@@ -63,7 +67,7 @@ def agent_paths(element: str) -> tuple[str, ...]:
 
 def _block(*dates: str) -> tuple[str, ...]:
     """Return the paths to read in a pain.001's block. `dates` has the execution date's, which vary by version."""
-    return ("PmtInfId", "PmtMtd", "NbOfTxs", "CtrlSum", *dates, *_account("DbtrAcct"), "UltmtDbtr/Nm")
+    return ("PmtInfId", "PmtMtd", "NbOfTxs", "CtrlSum", *dates, *_account("DbtrAcct"), *_party("UltmtDbtr"))
 
 
 _HEADER: Final = _under("GrpHdr", "MsgId", "CreDtTm", "NbOfTxs", "CtrlSum")
@@ -79,10 +83,10 @@ _ORDER: Final = MessageLayout(
     (
         *_under("PmtId", "InstrId", "EndToEndId", "UETR"),
         *_under("Amt", "InstdAmt", "EqvtAmt/Amt"),
-        "UltmtDbtr/Nm",
+        *_party("UltmtDbtr"),
         "Cdtr/Nm",
         *_account("CdtrAcct"),
-        "UltmtCdtr/Nm",
+        *_party("UltmtCdtr"),
         *_REMITTANCE,
     ),
     amount="Amt/InstdAmt",

@@ -100,6 +100,15 @@ def test_a_payment_with_other_accounts_or_another_amount_is_new(office, change):
         "ultimate creditor": ("<RmtInf>", "<UltmtCdtr><Nm>{}</Nm></UltmtCdtr><RmtInf>"),
         "ultimate debtor": ("</Amt>", "</Amt><UltmtDbtr><Nm>{}</Nm></UltmtDbtr>"),
         "ultimate debtor of the block": ("</DbtrAgt>", "</DbtrAgt><UltmtDbtr><Nm>{}</Nm></UltmtDbtr>"),
+        "ultimate creditor by a person's id": (
+            "<RmtInf>",
+            "<UltmtCdtr><Id><PrvtId><Othr><Id>{}</Id></Othr></PrvtId></Id></UltmtCdtr><RmtInf>",
+        ),
+        "ultimate debtor by a firm's second id": (
+            "</Amt>",
+            "</Amt><UltmtDbtr><Nm>Shop</Nm><Id><OrgId><Othr><Id>1</Id></Othr><Othr><Id>{}</Id></Othr></OrgId></Id>"
+            "</UltmtDbtr>",
+        ),
         "time of day": ("<Dt>2026-01-10</Dt>", "<DtTm>2026-01-10T{}:00:00Z</DtTm>"),
     },
 )
@@ -167,6 +176,27 @@ def test_a_rejected_payment_is_doubtful_if_it_may_have_been_made_since_with_anot
     later = [order(office, f"1|run {run}|10", f"again {run}", debtor=office.poor) for run in (42, 41)]
 
     assert [answers(office, each) for each in later] == ["ACSC", "NARR"]
+
+
+@pytest.mark.parametrize("corrected", ["-|rent December|10, -|rent December|10", "1|flat|10, 2|flat|10"])
+def test_the_rejection_of_one_of_two_equal_payments_does_not_make_both_new(office, corrected):
+    office.create(Transfer(f"fund-{office.poor}", office.firm, office.poor, 1000))
+    office.post(order(office, "1|rent Decmber|10", "M1", debtor=office.poor))
+    assert answers(office, order(office, corrected, "M2", debtor=office.poor)) == "NARR AM04"
+    office.create(Transfer(f"more-{office.poor}", office.firm, office.poor, 5000))
+
+    assert (answers(office, order(office, corrected, "M3", debtor=office.poor)), office.received()) == (
+        "NARR ACSC",
+        2000,
+    )
+
+
+def test_two_equal_payments_that_were_both_rejected_are_both_new(office):
+    office.create(Transfer(f"fund-{office.poor}", office.firm, office.poor, 1000))
+    office.post(order(office, "-|garage|10, -|flat|10, -|flat|10", "M1", debtor=office.poor))
+    office.create(Transfer(f"more-{office.poor}", office.firm, office.poor, 5000))
+
+    assert answers(office, order(office, "-|flat|10, -|flat|10", "M2", debtor=office.poor)) == "ACSC ACSC"
 
 
 def test_last_weeks_rejected_payment_is_not_called_paid_if_it_is_resent_with_the_date_of_this_weeks(office):
