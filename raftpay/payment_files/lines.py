@@ -37,10 +37,8 @@ class LineBatch:
     rejections: list[Rejection] = field(default_factory=list)
     # How many bytes of the file have been read up to the end of this batch.
     position: int = 0
-    # The event loop's time at which a worker first received this batch, or None if no worker has.
+    # The event loop's time at which this batch was first sent, or None if it was not.
     given_at: float | None = None
-    # Set if the batch was sent and never answered, so that some or all of it may be in the ledger.
-    may_have_happened: bool = False
 
     def __len__(self) -> int:
         return len(self.items) + len(self.rejections)

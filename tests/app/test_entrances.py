@@ -7,7 +7,6 @@ import pytest
 from tests.app.cases import CASES, ZERO, case, end, entered, move
 from tests.app.entrances import BULK, ENTRANCES, by_client, can_express, statements
 from tests.conftest import own_cluster
-from tests.payment_files.thread_worker import workers_on_threads
 
 cluster = own_cluster
 
@@ -20,9 +19,8 @@ def test_a_case_is_the_same_through_every_entrance(name, client, web):
     client.set_unit("XAU", 4)
     ann, expected = entered(by_client, lines, client, web)
 
-    with workers_on_threads():
-        for entrance in (one for one in ENTRANCES if can_express(one, lines)):
-            assert entered(entrance, lines, client, web)[1] == expected, entrance.__name__
+    for entrance in (one for one in ENTRANCES if can_express(one, lines)):
+        assert entered(entrance, lines, client, web)[1] == expected, entrance.__name__
     assert statements(web, ann, lines[0]["currency"]) == [statement.split()] * 5
 
 

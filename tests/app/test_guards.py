@@ -34,7 +34,6 @@ from tests.gateway.conftest import secure_cluster
 from tests.gateway.web import Http, in_thread
 from tests.harness.tables import table
 from tests.harness.waiting import until
-from tests.payment_files.thread_worker import workers_on_threads
 from tests.recovery.backup.states import saved_states
 from tests.server.cluster import STEADY, backup_to
 from tests.server.restores import restored, running
@@ -156,8 +155,7 @@ def send_by_payment_file(site, transfer):
     path = Path(f"{next(_numbers)}.csv")
     cells = [transfer.id, transfer.debit_account, transfer.credit_account, "0.05", "EUR", "true"]
     path.write_text(f"id,debit_account,credit_account,amount,currency,pending\n{','.join(cells)}\n")
-    with workers_on_threads():
-        return site.run("pay", path, "--decimal", ".")
+    return site.run("pay", path, "--decimal", ".")
 
 
 def send_by_route(site, transfer):

@@ -10,7 +10,6 @@ from raftpay.model import Account, AccountFlag, Command, CreateAccounts, CreateT
 from raftpay.payment_files.worker_pool import WorkerPool
 from raftpay_cli.root import run
 from tests.payment_files.scripted_node import Fate, ScriptedNode
-from tests.payment_files.thread_worker import workers_on_threads
 
 HEADER = "debit_account,credit_account,amount,currency,reference\n"
 DAY_NS = 24 * 3600 * 10**9
@@ -57,7 +56,7 @@ class Office:
 
 @pytest.fixture
 def office(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch) -> Iterator[Office]:
-    with ScriptedNode() as node, workers_on_threads():
+    with ScriptedNode() as node:
         # Only the script exhausts a short patience, and not a pause of the machine.
         is_out = WorkerPool._has_timed_out
         monkeypatch.setattr(

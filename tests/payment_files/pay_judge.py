@@ -3,7 +3,7 @@
 A story is drawn from a seed. There is one file, with ids or a key, which lives for some months: it grows, is sorted,
 saved in another dialect or as a workbook, renamed, corrected.
 The ledger refuses payments for reasons that go away. Requests and answers are lost, or
-arrive when everybody has gone; workers die, commands are interrupted, two run at once, and the payer forgets the flags
+arrive when everybody has gone; commands are interrupted, two run at once, and the payer forgets the flags
 that he gave. He knows one thing that no program can: which payments he means.
 
 After each command no payee may have more than is meant for him; when the payer believes that all is paid, each has it.
@@ -34,7 +34,6 @@ from raftpay.payment_files import PayOptions, pay_file
 from raftpay_cli.root import run
 from tests.payment_files.dialects import joined, workbook
 from tests.payment_files.scripted_node import Fate, ScriptedNode
-from tests.payment_files.thread_worker import ThreadWorker, workers_on_threads
 
 PAYEES = ("ann", "bob", "cho", "dia", "eve")
 # Opened, and funded, only when a refusal tells so.
@@ -125,9 +124,7 @@ class Story:
             return Fate.ANSWER
         self.mishaps -= 1
         chance = self.dice.random()
-        if chance < 0.15 and ThreadWorker.living:
-            self.dice.choice(ThreadWorker.living).kill()
-        elif chance < 0.35:
+        if chance < 0.2:
             os.kill(os.getpid(), signal.SIGINT)
             os.kill(os.getpid(), signal.SIGINT)
             # He has gone, and his request has not.
@@ -341,14 +338,13 @@ def judge(seed: int, kind: type[Story] = Story) -> Story:
     try:
         with tempfile.TemporaryDirectory() as folder, ScriptedNode() as node:
             story = kind(seed, Path(folder), node)
-            with workers_on_threads():
-                try:
-                    story.live()
-                except Injustice as error:
-                    raise Injustice("\n".join([f"seed {seed}: {error}", *story.told])) from None
-                except Exception as error:
-                    error.add_note("\n".join([f"seed {seed}", *story.told]))
-                    raise
+            try:
+                story.live()
+            except Injustice as error:
+                raise Injustice("\n".join([f"seed {seed}: {error}", *story.told])) from None
+            except Exception as error:
+                error.add_note("\n".join([f"seed {seed}", *story.told]))
+                raise
             node.wait(lambda: node.connections == 0, "all have hung up")
             return story
     finally:

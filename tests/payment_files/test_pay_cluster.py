@@ -1,6 +1,5 @@
 """The whole road with nothing simulated: three node processes, a file, and everything killed on the way."""
 
-import asyncio
 import subprocess
 import sys
 import time
@@ -10,7 +9,7 @@ import pytest
 
 from raftpay.client import Client
 from raftpay.local.cluster import LocalCluster
-from raftpay.payment_files import Acknowledgement, PayOptions, PayRun, Summary, pay_file
+from raftpay.payment_files import Acknowledgement, PayOptions, Summary, pay_file
 from tests.conftest import own_cluster
 from tests.payment_files.sample_file import PAYMENTS, WAIT_S, assert_paid_once, posted, sample
 
@@ -18,24 +17,19 @@ cluster = own_cluster
 
 
 def pay_and_break(options: PayOptions, cluster: LocalCluster) -> Summary:
-    """Pay, kill a worker at a quarter of the file and the leading node at half of it."""
+    """Pay, and kill the leading node at half of the file."""
     lines = 0
 
     def acknowledged(answer: Acknowledgement) -> None:
         nonlocal lines
         before, lines = lines, lines + answer.lines
-        if before < PAYMENTS // 4 <= lines:
-            run.processes[0].kill()
         if before < PAYMENTS // 2 <= lines:
             cluster.kill(cluster.wait_leader())
 
-    run = PayRun(options, on_acknowledged=acknowledged)
-    return asyncio.run(run.pay())
+    return pay_file(options, on_acknowledged=acknowledged)
 
 
-def test_a_killed_worker_and_a_killed_leader_lose_nothing_and_double_nothing(
-    cluster: LocalCluster, tmp_path: Path
-) -> None:
+def test_a_killed_leader_loses_nothing_and_doubles_nothing(cluster: LocalCluster, tmp_path: Path) -> None:
     made = sample(tmp_path, cluster, seed=1)
     with Client(cluster.addresses) as client:
         before = posted(client)
@@ -45,12 +39,11 @@ def test_a_killed_worker_and_a_killed_leader_lose_nothing_and_double_nothing(
     cluster.wait_ready()
 
     assert (summary.lines, summary.rejected, summary.ending) == (PAYMENTS, 0, "done")
-    assert summary.workers_replaced == 1
     assert_paid_once(cluster, made.payments, before)
 
 
 @pytest.mark.long
-def test_a_killed_parent_is_resumed_by_running_it_again(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_a_killed_command_is_resumed_by_running_it_again(cluster: LocalCluster, tmp_path: Path) -> None:
     made = sample(tmp_path, cluster, seed=2)
     # Without the column of ids, so that they are made from the lines.
     path = tmp_path / "no-ids.csv"

@@ -16,7 +16,6 @@ import pytest
 from raftpay.model import Account, AccountFlag, Command, CreateAccounts
 from raftpay_cli.root import run
 from tests.payment_files.scripted_node import WAIT_S, Fate, ScriptedNode
-from tests.payment_files.thread_worker import workers_on_threads
 
 HEADER = "id,debit_account,credit_account,amount,currency\n"
 LINES = 40
@@ -42,7 +41,7 @@ def report(path: Path) -> list[list[str]]:
 
 
 def start(node: ScriptedNode, path: Path, *options: str, stderr: int = subprocess.PIPE) -> subprocess.Popen[bytes]:
-    # Small batches: a worker may put two of them into one request, and some are to be left at the end.
+    # Small batches: the client may put two of them into one request, and some are to be left at the end.
     arguments = ["--address", node.address, "pay", str(path), "--batch", "2", *options]
     # A process group of its own stands for a terminal's: a Ctrl-C goes to all of it.
     return subprocess.Popen(
@@ -140,7 +139,7 @@ def test_without_a_majority_the_exit_code_tells_whether_it_may_have_happened(
 ) -> None:
     path = payments(tmp_path)
     monkeypatch.setattr(sys, "argv", ["raftpay", "pay", "my payments.csv"])
-    with workers_on_threads(), opened(ScriptedNode(lambda _: fate)) as node:
+    with opened(ScriptedNode(lambda _: fate)) as node:
         found = run(["--address", node.address, "pay", str(path), "--patience", "0.4"])
 
     said = capsys.readouterr().err
@@ -248,7 +247,7 @@ def test_ctrl_c_stops_in_good_order_and_the_same_command_resumes(processes, tmp_
         node.wait(lambda: node.held_items > 0, "a batch is on its way")
         os.killpg(process.pid, signal.SIGINT)
         assert process.stderr is not None
-        # The parent has taken notice: only then is the batch let go.
+        # The command has taken notice: only then is the batch let go.
         assert b"stopping: waiting for outstanding answers" in process.stderr.readline()
         node.release()
         out, err = process.communicate(timeout=WAIT_S)
@@ -266,17 +265,17 @@ def test_ctrl_c_stops_in_good_order_and_the_same_command_resumes(processes, tmp_
         assert 4 < paid < LINES
         assert resumed == 0
         assert len(node.created) == len(set(node.created)) == LINES
-        node.wait(lambda: node.connections == 0, "no worker is left")
+        node.wait(lambda: node.connections == 0, "no connection is left")
 
 
-def test_workers_leave_when_their_parent_is_killed_and_a_second_run_pays_the_rest(processes, tmp_path: Path) -> None:
+def test_after_a_kill_a_second_run_pays_the_rest(processes, tmp_path: Path) -> None:
     path = payments(tmp_path)
     with opened(ScriptedNode(lambda number: Fate.HOLD_AFTER if number > 2 else Fate.ANSWER)) as node:
         process = start(node, path, "--workers", "2")
         node.wait(lambda: node.held_items > 0, "a batch took effect, and its answer is on its way")
         process.kill()
         process.communicate(timeout=WAIT_S)
-        node.wait(lambda: node.connections == 0, "the workers have gone by themselves")
+        node.wait(lambda: node.connections == 0, "the command has gone")
         paid = len(node.created)
 
         node.script = lambda _: Fate.ANSWER

@@ -8,7 +8,7 @@ from tests.payment_files.pay_judge import judge
 pytestmark = pytest.mark.medium
 
 
-# Commands interrupted at once, and killed workers, leave sockets behind until their process ends, which is this one.
+# Commands interrupted at once leave sockets behind until their process ends, which is this one.
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("first", range(0, 24, 8))

@@ -1,31 +1,20 @@
-"""Files paid by real worker processes that are killed, and by a node that fails as told: every line once, none lost."""
+"""Files paid through a node that fails as told: every line once, none lost."""
 
 import asyncio
 import signal
 import socket
 import threading
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
-from raftpay.core.ledger.ledger import Ledger
 from raftpay.errors import ConfigError, OutcomeUnknown
 from raftpay.model import Account, AccountFlag, Command, CreateAccounts
 from raftpay.payment_files import Acknowledgement, Noun, PayOptions, PayRun, Summary, pay_file, worker_pool
 from tests.payment_files.scripted_node import WAIT_S, Fate, ScriptedNode
-from tests.payment_files.thread_worker import workers_on_threads
 
 LINES = 60
-
-
-@pytest.fixture
-def on_threads() -> Iterator[None]:
-    """For tests in which no worker is killed: the same code, started in no time."""
-    with workers_on_threads():
-        yield
 
 
 def payments(folder: Path, lines: int = LINES) -> Path:
@@ -81,7 +70,7 @@ class Paying:
         return self._summary.result(WAIT_S)
 
 
-def test_a_file_is_paid_and_paying_it_again_pays_nothing(processes, tmp_path: Path) -> None:
+def test_a_file_is_paid_and_paying_it_again_pays_nothing(tmp_path: Path) -> None:
     path = payments(tmp_path)
     with opened(ScriptedNode()) as node:
         first = pay_file(options(path, node))
@@ -94,7 +83,6 @@ def test_a_file_is_paid_and_paying_it_again_pays_nothing(processes, tmp_path: Pa
     assert [found.name for found in tmp_path.iterdir()] == ["payments.csv"]
 
 
-@pytest.mark.usefixtures("on_threads")
 def test_accounts_are_loaded_the_same_way(tmp_path: Path) -> None:
     path = tmp_path / "accounts.csv"
     path.write_text("id,currency\n" + "".join(f"a{number},EUR\n" for number in range(12)) + "a3,USD\n")
@@ -107,7 +95,6 @@ def test_accounts_are_loaded_the_same_way(tmp_path: Path) -> None:
         assert node.ledger.account_count == 12
 
 
-@pytest.mark.usefixtures("on_threads")
 def test_one_worker_keeps_the_order_of_the_file(tmp_path: Path) -> None:
     # Each account can pay on only what it has received by the line before.
     path = tmp_path / "chain.csv"
@@ -123,50 +110,19 @@ def test_one_worker_keeps_the_order_of_the_file(tmp_path: Path) -> None:
     assert (summary.created, summary.rejected) == (40, 0)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("fate", [Fate.HOLD_BEFORE, Fate.HOLD_AFTER], ids=["before", "after"])
-def test_workers_killed_with_batches_in_hand_lose_nothing_and_double_nothing(fate: Fate, tmp_path: Path) -> None:
-    with opened(ScriptedNode(lambda number: fate if number > 3 else Fate.ANSWER)) as node:
-        paying = Paying(options(payments(tmp_path), node))
-        node.wait(lambda: node.held_items >= 20, "both workers have two batches of five on their way")
-        killed = list(paying.run.processes)
+@pytest.mark.parametrize("fate", [Fate.DROP_BEFORE, Fate.DROP_AFTER, Fate.UNKNOWN])
+def test_several_workers_whose_requests_fail_pay_each_line_once_and_report_in_order(fate: Fate, tmp_path: Path) -> None:
+    path = payments(tmp_path)
+    path.write_text(path.read_text() + "".join(f"x{number},alice,nobody,1.00,EUR\n" for number in range(30)))
+    with opened(ScriptedNode(lambda number: fate if number in (2, 5, 9) else Fate.ANSWER)) as node:
+        summary = pay_file(options(path, node, workers=3))
 
-        node.script = lambda _: Fate.ANSWER
-        for process in killed:
-            process.kill()
-        node.release()
-        summary = paying.summary()
-
-        assert len(killed) == 2
-        assert summary.workers_replaced == 2
-        assert (summary.lines, summary.rejected, summary.ending) == (LINES, 0, "done")
+        assert (summary.lines, summary.rejected, summary.ending) == (LINES + 30, 30, "done")
         assert_paid_once(node)
-        assert sum(answer.lines for answer in paying.answers) == LINES
-        assert [process.poll() is not None for process in killed] == [True, True]
-        assert any("another takes over its 2 unanswered batches" in notice for notice in paying.notices)
+    rows = summary.report.read_text().splitlines()[1:]
+    assert [int(row.partition(",")[0]) for row in rows] == list(range(LINES + 2, LINES + 32))
 
 
-def test_workers_killed_one_after_the_other_are_all_replaced(processes, tmp_path: Path) -> None:
-    with opened(ScriptedNode()) as node:
-        paying: list[Paying] = []
-        kills = threading.Semaphore(4)
-
-        def kill_at_times(number: int) -> Fate:
-            # Some requests are sent anew after a kill, so the numbers go past the number of batches.
-            if number % 5 == 3 and paying and kills.acquire(blocking=False):
-                for process in paying[0].run.processes[:1]:
-                    process.kill()
-            return Fate.ANSWER
-
-        node.script = kill_at_times
-        paying.append(Paying(options(payments(tmp_path, 300), node)))
-        summary = paying[0].summary()
-
-        assert (summary.lines, summary.rejected) == (300, 0)
-        assert_paid_once(node, 300)
-
-
-@pytest.mark.usefixtures("on_threads")
 @pytest.mark.parametrize("fate", [Fate.DROP_BEFORE, Fate.DROP_AFTER, Fate.UNAVAILABLE, Fate.UNKNOWN])
 def test_a_node_that_drops_or_refuses_now_and_then_costs_nothing(fate: Fate, tmp_path: Path) -> None:
     with opened(ScriptedNode(lambda number: fate if number % 3 == 0 else Fate.ANSWER)) as node:
@@ -176,7 +132,6 @@ def test_a_node_that_drops_or_refuses_now_and_then_costs_nothing(fate: Fate, tmp
         assert_paid_once(node)
 
 
-@pytest.mark.usefixtures("on_threads")
 @pytest.mark.parametrize("fate", [Fate.UNAVAILABLE, Fate.UNKNOWN])
 def test_without_a_majority_the_run_ends_after_its_patience_and_can_be_resumed(fate: Fate, tmp_path: Path) -> None:
     path = payments(tmp_path)
@@ -231,7 +186,6 @@ def test_ctrl_c_while_the_event_loop_is_made_takes_effect_behind_it(
     made[0].close()
 
 
-@pytest.mark.usefixtures("on_threads")
 def test_a_node_that_comes_back_within_patience_is_waited_for(tmp_path: Path) -> None:
     with opened(ScriptedNode(lambda number: Fate.UNAVAILABLE)) as node:
         paying = Paying(
@@ -247,7 +201,7 @@ def test_a_node_that_comes_back_within_patience_is_waited_for(tmp_path: Path) ->
         assert_paid_once(node)
 
 
-def test_stop_waits_for_what_is_on_its_way_and_sends_no_more(processes, tmp_path: Path) -> None:
+def test_stop_waits_for_what_is_on_its_way_and_sends_no_more(tmp_path: Path) -> None:
     path = payments(tmp_path)
     with opened(ScriptedNode(lambda number: Fate.HOLD_BEFORE if number > 2 else Fate.ANSWER)) as node:
         paying = Paying(options(path, node, workers=1))
@@ -259,12 +213,10 @@ def test_stop_waits_for_what_is_on_its_way_and_sends_no_more(processes, tmp_path
 
         assert (summary.ending, summary.created, summary.may_have_happened) == ("stopped", 15, False)
         assert len(node.created) == 15
-        node.wait(lambda: node.connections == 0, "the workers have gone")
+        node.wait(lambda: node.connections == 0, "the client has gone")
 
 
-def test_a_run_that_is_stopped_with_no_answer_in_time_says_so(
-    processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_run_that_is_stopped_with_no_answer_in_time_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker_pool, "STOP_GRACE_S", 0.2)
     with opened(ScriptedNode(lambda number: Fate.HOLD_AFTER)) as node:
         paying = Paying(options(payments(tmp_path), node, workers=1))
@@ -274,48 +226,9 @@ def test_a_run_that_is_stopped_with_no_answer_in_time_says_so(
         summary = paying.summary()
 
         assert (summary.ending, summary.created, summary.may_have_happened) == ("stopped", 0, True)
-        node.wait(lambda: node.connections == 0, "the worker has gone, with its batch unanswered")
+        node.wait(lambda: node.connections == 0, "the client has gone, with its batch unanswered")
 
 
-def test_a_worker_that_is_stuck_is_replaced(processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker_pool, "STUCK_AFTER_S", 1.0)
-    with opened(ScriptedNode(lambda _: Fate.HOLD_AFTER)) as node:
-        paying = Paying(PayOptions(payments(tmp_path), [node.address], batch=5, deadline_s=0.5))
-        node.wait(lambda: node.held_items > 0, "the first batch is on its way")
-
-        (stuck,) = paying.run.processes
-        stuck.send_signal(signal.SIGSTOP)
-        node.script = lambda _: Fate.ANSWER
-        summary = paying.summary()
-
-        assert stuck.poll() == -signal.SIGKILL
-        assert (summary.lines, summary.ending) == (LINES, "done")
-        assert_paid_once(node)
-
-
-def test_workers_that_cannot_live_end_the_run(processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker_pool, "DEATHS_IN_ROW_MAX", 2)
-    with opened(ScriptedNode()) as node:
-        paying: list[Paying] = []
-        started = threading.Event()
-
-        def kill_all(_number: int) -> Fate:
-            started.wait(WAIT_S)
-            for process in paying[0].run.processes:
-                process.kill()
-            return Fate.HOLD_BEFORE
-
-        node.script = kill_all
-        paying.append(Paying(options(payments(tmp_path), node, workers=1)))
-        started.set()
-
-        with pytest.raises(OutcomeUnknown) as error:
-            paying[0].summary()
-
-    assert "3 worker processes ended one after another (signal 9)" in str(error.value)
-
-
-@pytest.mark.usefixtures("on_threads")
 def test_a_request_that_the_cluster_refuses_as_such_ends_the_run(tmp_path: Path) -> None:
     with opened(ScriptedNode(lambda number: Fate.INVALID)) as node, pytest.raises(ConfigError) as error:
         pay_file(options(payments(tmp_path), node, workers=1))
@@ -325,7 +238,7 @@ def test_a_request_that_the_cluster_refuses_as_such_ends_the_run(tmp_path: Path)
 
 
 @pytest.mark.parametrize("before", [Fate.ANSWER, Fate.DROP_AFTER])
-def test_who_pays_while_the_ledger_is_restored_is_told_to_run_it_again(processes, tmp_path: Path, before: Fate) -> None:
+def test_who_pays_while_the_ledger_is_restored_is_told_to_run_it_again(tmp_path: Path, before: Fate) -> None:
     with (
         opened(ScriptedNode(lambda number: before if number == 1 else Fate.RESTORED)) as node,
         pytest.raises(OutcomeUnknown, match="run the same command again"),
@@ -333,10 +246,8 @@ def test_who_pays_while_the_ledger_is_restored_is_told_to_run_it_again(processes
         pay_file(options(payments(tmp_path), node, workers=1))
 
 
-@pytest.mark.usefixtures("on_threads")
 @pytest.mark.parametrize("fate", [Fate.RESTORED, Fate.UNAVAILABLE])
 def test_a_file_is_paid_only_if_the_ledger_confirms_it_at_the_end(tmp_path: Path, fate: Fate) -> None:
-    """Workers that were replaced since the ledger was restored have noticed nothing."""
     path = payments(tmp_path)
     with opened(ScriptedNode()) as node:
 
@@ -364,7 +275,6 @@ def test_nothing_is_sent_if_a_line_is_malformed(tmp_path: Path) -> None:
         assert node.requests == 0
 
 
-@pytest.mark.usefixtures("on_threads")
 def test_answers_tell_when_and_how_much(tmp_path: Path) -> None:
     path = payments(tmp_path)
     path.write_text(path.read_text() + "x,alice,nobody,1.00,EUR\n")
@@ -381,17 +291,11 @@ def test_answers_tell_when_and_how_much(tmp_path: Path) -> None:
     assert summary.rate == pytest.approx((LINES + 1) / summary.seconds)
 
 
-@pytest.mark.usefixtures("on_threads")
-@pytest.mark.parametrize("is_lost", [False, True])
-def test_accounts_that_are_lost_while_a_worker_is_replaced_are_missed(tmp_path: Path, is_lost: bool) -> None:
+def test_accounts_are_not_called_opened_if_the_ledger_is_restored_meanwhile(tmp_path: Path) -> None:
     path = tmp_path / "accounts.csv"
     path.write_text("id,currency\n" + "".join(f"a{number},EUR\n" for number in range(4)))
-    with ScriptedNode(lambda number: Fate.SILENCE if number == 2 else Fate.ANSWER) as node:
-        paying = Paying(PayOptions(path, [node.address], noun=Noun.ACCOUNTS, batch=2, deadline_s=WAIT_S))
-        node.wait(lambda: node.requests == 2, "the second batch is sent")
-
-        node.ledger = Ledger() if is_lost else node.ledger
-        paying.run.processes[0].kill()
-
-        with pytest.raises(OutcomeUnknown, match="2 accounts are gone") if is_lost else nullcontext():
-            assert paying.summary().created == 4
+    with (
+        ScriptedNode(lambda number: Fate.RESTORED if number == 2 else Fate.ANSWER) as node,
+        pytest.raises(OutcomeUnknown, match="lines that were confirmed may be missing"),
+    ):
+        pay_file(PayOptions(path, [node.address], noun=Noun.ACCOUNTS, batch=2))

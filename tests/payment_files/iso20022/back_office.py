@@ -9,7 +9,6 @@ from raftpay.model import Account, AccountFlag
 from raftpay.payment_files.iso20022 import pay_message
 from raftpay_cli.root import run
 from tests.payment_files.iso20022.messages import Payment
-from tests.payment_files.thread_worker import workers_on_threads
 
 
 class Office:
@@ -31,8 +30,7 @@ class Office:
 
     def pay(self, data, *words):
         (self.folder / "order.xml").write_bytes(data)
-        with workers_on_threads():
-            return self.run("pay", str(self.folder / "order.xml"), *words)
+        return self.run("pay", str(self.folder / "order.xml"), *words)
 
     def answer(self, kind="pain"):
         return (self.folder / f"order.{kind}.002.xml").read_bytes()

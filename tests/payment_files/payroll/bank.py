@@ -1,4 +1,4 @@
-"""A real ledger, into which the real `PayRun` pays through stand-ins for the client and the worker processes.
+"""A real ledger, into which the real `PayRun` pays through stand-ins for the client and the worker pool.
 
 Without sockets and processes, a seed decides everything: where a command is killed, how the requests of two commands
 interleave, and how many days pass.
@@ -30,7 +30,6 @@ from raftpay.model import (
 )
 from raftpay.model.protocol import LedgerClock
 from raftpay.payment_files import PayOptions, PayRun, Summary
-from raftpay.payment_files.submitter import PaymentSubmitter
 from raftpay.payment_files.worker_pool import PoolEnding
 
 MINUTE_NS = 60 * 10**9
@@ -174,28 +173,20 @@ class _Client:
 class _Pool:
     """Sends the batches in turn, as a WorkerPool with one worker does."""
 
-    replaced = 0
     may_have_happened = False
-    trouble_at_end = ""
+    trouble = ""
 
-    def __init__(self, options, batches, *, on_answer, on_notice):
-        self._setup = options.start
-        self._batches = batches
+    def __init__(self, options, submit, *, on_answer, on_notice):
+        self._submit = submit
         self._on_answer = on_answer
 
-    async def run(self):
-        client = _Client()
-        process = client.process
+    async def run(self, batches):
+        process = _PROCESS.get()
         process.phase = Phase.SENDING
-        setup = self._setup
-        submitter = PaymentSubmitter(client, since=setup.since, is_retry=setup.is_retry)
-        for sent_count, batch in enumerate(self._batches):
+        for sent_count, batch in enumerate(batches):
             if process.kill == (Phase.SENDING, sent_count):
                 raise _KilledError
-            numbers = []
-            if batch.items:
-                numbers = await submitter.pay(batch.items, deadline_s=1)
-            self._on_answer(batch, bytes(numbers))
+            self._on_answer(batch, await self._submit(batch, 1) if batch.items else b"")
         if process.kill:
             raise _KilledError
         return PoolEnding.DONE

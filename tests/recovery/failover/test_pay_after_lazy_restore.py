@@ -7,7 +7,6 @@ import pytest
 from raftpay.errors import ConfigError
 from raftpay.payment_files import Layout, PayOptions, PayRun
 from tests.payment_files.back_office import HEADER
-from tests.payment_files.thread_worker import workers_on_threads
 from tests.recovery.backup.ledgers import batch
 from tests.recovery.failover.lazy_restores import BATCHES, Backup, running
 from tests.server.cluster import run_scenario
@@ -38,5 +37,4 @@ def test_wages_are_paid_and_copies_recognised_while_history_is_missing(tmp_path)
             assert await pay("longer.csv", WAGES + "3,alice,bob,35.00,EUR,Travel\n", run="january") == 1
             assert all(node.replica.archive.is_partial for node in cluster.nodes.values())
 
-    with workers_on_threads():
-        run_scenario(scenario)
+    run_scenario(scenario)
