@@ -19,7 +19,6 @@ A new kind of record must reuse one of these prefixes, since nodes protect only 
 A run of release 0.12.0 has `name:RUN:key` too. older_releases.py reads the other records of earlier releases.
 """
 
-import asyncio
 import re
 import unicodedata
 from collections.abc import Iterable, Iterator, Sequence
@@ -138,11 +137,6 @@ class FileRegister:
     async def now_ns(self) -> int:
         with before_payments():
             return (await self.client.clock()).time
-
-    @staticmethod
-    def briefly() -> asyncio.Timeout:
-        """Limit the time for optional requests, which wait while there is no majority or a node lacks history."""
-        return asyncio.timeout(OPTIONAL_QUERY_S_MAX)
 
     async def lookup(self, ids: Sequence[str]) -> list[TransferRecord | None]:
         """Return the record with each id, or None."""

@@ -65,8 +65,6 @@ class _Resemblances:
 
     def find(self, payment: Transfer, day: int) -> list[EarlierPayment]:
         """Return the closest resemblance first. Without its own id, a payment gets at most one."""
-        if not self._index:
-            return []
         moved, text = movement(payment), full_text(payment)
         if end_to_end_id := own_id(payment):
             same_id = [each for each in self._index.get((moved, "id", end_to_end_id), ()) if self._is_near(each, day)]

@@ -32,7 +32,6 @@ from typing import BinaryIO, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raftpay.app.requests import transfer_of
 from raftpay.errors import ConfigError
 from raftpay.model import REFERENCE_LENGTH_MAX, TIME_MAX, Transfer, TransferFlag, money
 from raftpay.model.file_records import ISO_PREFIX, digest
@@ -378,14 +377,8 @@ class IsoMessage:
         if reason := fields.get("RtrRsnInf/Rsn/Cd"):
             metadata[values.RETURN_REASON] = reason[:4]
         reference = fields.get("RtrRsnInf/AddtlInf", "")[:REFERENCE_LENGTH_MAX]
-        transfer_fields = {
-            "id": identifiers.id,
-            "amount": amount,
-            "currency": currency,
-            "reference": reference,
-            "metadata": metadata,
-        }
-        return transfer_of(transfer_fields | {"target_id": target}, TransferFlag.REVERSAL), identifiers
+        reversal = Transfer(identifiers.id, "", "", amount, flags=int(TransferFlag.REVERSAL), target_id=target)
+        return replace(reversal, reference=reference, currency=currency, metadata=metadata or None), identifiers
 
     def _try_add_debtor(self, debtor: str) -> bool:
         """Add an account to `debtors`. Return False if it is there already, or if there is no room."""
@@ -462,14 +455,9 @@ def _credit_transfer(
     if len(reference) > REFERENCE_LENGTH_MAX:
         metadata[values.REFERENCE_CONTINUED] = reference[REFERENCE_LENGTH_MAX:][:METADATA_VALUE_LENGTH_MAX]
         reference = reference[:REFERENCE_LENGTH_MAX]
-    transfer_fields = {
-        "id": identifiers.id,
-        "amount": amount,
-        "currency": currency,
-        "reference": reference,
-        "metadata": metadata,
-    }
-    return transfer_of(transfer_fields | {"debit_account": debtor, "credit_account": creditor})
+    return Transfer(
+        identifiers.id, debtor, creditor, amount, reference=reference, currency=currency, metadata=metadata or None
+    )
 
 
 def _identity(kind: str, transfer: Transfer, identifiers: PaymentIdentifiers) -> str:
