@@ -12,7 +12,7 @@ import re
 import sys
 import uuid
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 
@@ -32,6 +32,10 @@ TALLY = Counter[str]()
 
 def amount_of(line: Line) -> str:
     return f"{line.cents // 100}.{line.cents % 100:02d}" + ("1" if line.is_malformed else "")
+
+
+def content_of(version: list[tuple[Line, Payment]]) -> list[Payment]:
+    return [replace(payment, uetr="") for _, payment in version]
 
 
 @dataclass
@@ -148,6 +152,10 @@ class MessageStory(Story):
 
     def save(self) -> None:
         self.flags.clear()
+        if not self.is_interbank:
+            # If a new line takes the place of an equal one, this is the earlier message, and its answer is about that.
+            same = (sent for sent in self.sent if content_of(sent) == content_of(self.version))
+            self.version = next(same, self.version)
         if self.version not in self.sent:
             self.sent.append(self.version)
         payments, message_id = [payment for _, payment in self.version], f"M{self.message_number}"
