@@ -5,7 +5,7 @@ import itertools
 from msgspec.structs import replace
 
 from raftpay import AccountQuery
-from tests.app.entrances import http_lines, is_account
+from tests.app.entrances import by_iso_file, by_iso_route, http_lines, is_account
 
 _numbers = itertools.count()
 ZERO = {"overdraft_limit": 0}
@@ -123,7 +123,11 @@ def entered(entrance, lines, client, web):
     prefix, ids = f"e{next(_numbers)}-", ("id", "debit_account", "credit_account", "target_id")
     entrance([line | {name: prefix + line[name] for name in ids if name in line} for line in lines], client, web)
     accounts = client.lookup_accounts([prefix + line["id"] for line in lines if is_account(line)])
-    transfers = client.iter_account_transfers(AccountQuery(prefix + "ann"))
+    transfers = list(client.iter_account_transfers(AccountQuery(prefix + "ann")))
+    if entrance in (by_iso_file, by_iso_route):
+        # Only a pain.001 has such a date, and its payments keep it.
+        for transfer in transfers:
+            del transfer.metadata["execution_date"]
     records = [replace(one, created_at=0) for one in accounts] + [replace(one, id="", timestamp=0) for one in transfers]
     balances = [line["balance"] for line in http_lines(web, prefix + "ann")]
     return prefix + "ann", [repr(one).replace(prefix, "") for one in records] + balances
