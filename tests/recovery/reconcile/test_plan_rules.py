@@ -109,7 +109,7 @@ def test_a_lost_request_comes_back_only_with_the_account_or_hold_that_it_uses(lo
 @pytest.mark.parametrize("claims", ["claim", "claim by-text"])
 def test_a_lost_payment_of_an_order_does_not_come_back_if_another_order_has_its_claim(claims, is_paid_since, expected):
     def paid_as(id_):
-        return CreateTransfers(list(with_claims([replace(SMALL, id=id_, target_id=claims)])), "app")
+        return CreateTransfers(list(with_claims([replace(SMALL, id=id_, target_id=f"rejection {claims}")])), "app")
 
     register = CreateAccounts([Account(FILES, CURRENCY), Account(RUNS, CURRENCY)], "app")
     since = [register, paid_as("corrected")] if is_paid_since else [register]
