@@ -14,7 +14,7 @@ from the message alone, so they are the same on every machine and through every 
 A pain.001's own payment ids are not used, because programs repeat EndToEndIds and generate new UETRs at each export.
 duplicates.py compares its payments with earlier ones instead.
 
-Until `submission.send` removes them, a transfer carries its claims' ids in `target_id`, and its expiry in `timestamp`.
+Until `submission.send` removes them, a transfer carries ids of claims.py in `target_id`, and its expiry in `timestamp`.
 
 Errors carry ISO 20022's reason codes: FF01 (invalid format), CH21 (a required element is missing), AM03 (currency),
 AM10 (control sum), AM18 (number of payments) and DT01 (date).
@@ -32,7 +32,6 @@ from typing import BinaryIO, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raftpay.app.requests import transfer_of
 from raftpay.errors import ConfigError
 from raftpay.model import REFERENCE_LENGTH_MAX, TIME_MAX, Transfer, TransferFlag, money
 from raftpay.model.file_records import ISO_PREFIX, digest
@@ -292,10 +291,8 @@ class IsoMessage:
         end_to_end_id, metadata = identifiers.end_to_end_id, (transfer.metadata or {}) | {values.DAY: day}
         if self._is_generic(end_to_end_id, fields.get("Cdtr/Nm", "")):
             metadata[values.GENERIC_ID] = "true"
-        ultimate_debtor = fields.get("UltmtDbtr/Nm") or block.get("UltmtDbtr/Nm", "")
-        details = ultimate_debtor, fields.get("UltmtCdtr/Nm", ""), block.get("ReqdExctnDt/DtTm", "")
-        if any(details):
-            metadata[values.DETAILS] = digest("\0".join(details))
+        if details := [pair for pair in (block | fields).items() if pair[0].startswith(("Ultmt", "ReqdExctnDt/DtTm"))]:
+            metadata[values.DETAILS] = digest("\0".join(map(" ".join, sorted(details))))
         key = claim_key(transfer, end_to_end_id, day)
         if end_to_end_id != values.NOT_PROVIDED:
             self._first_end_to_end_id = self._first_end_to_end_id or end_to_end_id
@@ -380,14 +377,8 @@ class IsoMessage:
         if reason := fields.get("RtrRsnInf/Rsn/Cd"):
             metadata[values.RETURN_REASON] = reason[:4]
         reference = fields.get("RtrRsnInf/AddtlInf", "")[:REFERENCE_LENGTH_MAX]
-        transfer_fields = {
-            "id": identifiers.id,
-            "amount": amount,
-            "currency": currency,
-            "reference": reference,
-            "metadata": metadata,
-        }
-        return transfer_of(transfer_fields | {"target_id": target}, TransferFlag.REVERSAL), identifiers
+        reversal = Transfer(identifiers.id, "", "", amount, flags=int(TransferFlag.REVERSAL), target_id=target)
+        return replace(reversal, reference=reference, currency=currency, metadata=metadata or None), identifiers
 
     def _try_add_debtor(self, debtor: str) -> bool:
         """Add an account to `debtors`. Return False if it is there already, or if there is no room."""
@@ -464,14 +455,9 @@ def _credit_transfer(
     if len(reference) > REFERENCE_LENGTH_MAX:
         metadata[values.REFERENCE_CONTINUED] = reference[REFERENCE_LENGTH_MAX:][:METADATA_VALUE_LENGTH_MAX]
         reference = reference[:REFERENCE_LENGTH_MAX]
-    transfer_fields = {
-        "id": identifiers.id,
-        "amount": amount,
-        "currency": currency,
-        "reference": reference,
-        "metadata": metadata,
-    }
-    return transfer_of(transfer_fields | {"debit_account": debtor, "credit_account": creditor})
+    return Transfer(
+        identifiers.id, debtor, creditor, amount, reference=reference, currency=currency, metadata=metadata or None
+    )
 
 
 def _identity(kind: str, transfer: Transfer, identifiers: PaymentIdentifiers) -> str:
