@@ -38,7 +38,7 @@ def shape_of(engine):
                 for each in (*inspector.get_indexes(table), *inspector.get_unique_constraints(table))
             },
         )
-        for table in ("raftpay_outbox", "raftpay_state", "raftpay_subscription")
+        for table in ("raftpay_outbox", "raftpay_state", "raftpay_subscription", "raftpay_balance", "raftpay_position")
     }
 
 

@@ -24,37 +24,39 @@ async def add_wrong():
     await outbox.close()
     await sessions.kw["bind"].dispose()
 """
-DJANGO_MODEL = """from django.db import models
+BOOKING = """
 
-
-class Order(models.Model):
+class Booking(models.Model):
     id = models.TextField(primary_key=True)
     state = models.TextField()
 """
 DJANGO_STORY = """
 import json
 from django.db import transaction
+from django.db.models import Sum
 from django.test import RequestFactory
 from raftpay import Account, Transfer
-from shop.models import Order
+from shop.models import Booking, Order
 from shop.views import outbox, place_order
 
 replies = [place_order(RequestFactory().put("/"), "django-1", cents) for cents in (1999, 1999, 1)]
 assert [reply.status_code for reply in replies] == [200, 200, 409]
 print(replies[1].content.decode())
+{sums}
+{handler}
 {events}
 db = "default"
 with transaction.atomic():
 {needs}
-    Order.objects.create(id="room", state="reserved")
-    outbox.add(db, Transfer.hold("room", "customers", "sales", 1, timeout_s=1))
-while Order.objects.get(id="room").state != "expired":
+    Booking.objects.create(id="room")
+    outbox.add(db, Transfer.hold("room", "customers", "sales", 1, timeout_s=1), then=confirm)
+while Booking.objects.get(id="room").state != "expired":
     outbox.work()
 print(json.dumps(outbox.wait(bonus).state))
 """
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def folder(outside_programs, tmp_path_factory):
     """A folder in which the guide's cluster runs."""
     path = tmp_path_factory.mktemp("guide")
@@ -128,10 +130,11 @@ def test_a_django_project_pays_and_hears_of_an_expiry(folder):
     shell("django-admin startproject project .\npython manage.py startapp shop", folder)
     with (folder / "project/settings.py").open("a") as settings:
         settings.write('INSTALLED_APPS += ["shop"]\n' + block("outbox-django-settings"))
-    (folder / "shop/models.py").write_text(DJANGO_MODEL)
+    (folder / "shop/models.py").write_text(block("outbox-django-models") + BOOKING)
     (folder / "shop/views.py").write_text(block("outbox-django"))
     needs = "".join(f"    {line}\n" for line in block("outbox-needs").splitlines())
-    (folder / "story.py").write_text(DJANGO_STORY.format(events=block("outbox-events"), needs=needs))
+    blocks = {name: block(f"outbox-{name}") for name in ("sums", "handler", "events")}
+    (folder / "story.py").write_text(DJANGO_STORY.format(**blocks, needs=needs))
 
     shell("python manage.py makemigrations\npython manage.py migrate", folder)
     printed = shell("python manage.py shell --no-imports --command 'import story'", folder)

@@ -22,7 +22,7 @@ from tests.outbox.postgres import new_database
 pytestmark = pytest.mark.medium
 CALLERS = 32
 CENTS = 1999
-# The handler runs once in each transaction that answers an entry. This notes those that commit.
+# This notes each answer of an entry that is committed.
 COUNT_HANDLING = """
 CREATE TABLE handled (id text);
 CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$
@@ -90,10 +90,10 @@ def test_each_order_is_paid_and_handled_once_although_the_leader_is_killed(postg
                 is_over.set()
         for caller in callers:
             caller.result()
-        wait_until(lambda: not sql("SELECT 1 FROM orders WHERE state = 'waiting'"), deadline_s=120, pause_s=0.2)
+        wait_until(lambda: not sql("SELECT 1 FROM raftpay_outbox WHERE state = 'waiting'"), deadline_s=120, pause_s=0.2)
         (sales,) = client.lookup_accounts(["sales"])
 
     assert sales.balance == CENTS * len(answers)
-    assert dict(sql("SELECT id, state FROM orders")) == dict.fromkeys(answers, "done")
+    assert dict(sql("SELECT id, state FROM orders JOIN raftpay_outbox ON name = id")) == dict.fromkeys(answers, "done")
     assert sorted(id_ for (id_,) in sql("SELECT id FROM handled")) == sorted(answers)
     assert set().union(*answers.values()) <= {"done", "waiting"}

@@ -17,7 +17,7 @@ from raftpay.local.cluster import ClusterEvent, LocalCluster, Sickness
 from raftpay.model import TIME_MAX
 from raftpay.model.results import Result
 from raftpay.outbox.django import Outbox as DjangoOutbox
-from raftpay.outbox.sqlalchemy import AsyncOutbox, Outbox, add_tables
+from raftpay.outbox.sqlalchemy import AsyncOutbox, Outbox, OutboxTables, add_tables
 from tools.reference.markdown import members, names, one_line, prose, table
 
 # The members of `LocalCluster` with which a test injects faults and watches their effect.
@@ -79,16 +79,23 @@ def blocks() -> Iterator[str]:
 
 def _outbox() -> Iterator[str]:
     yield from ("## raftpay.outbox.sqlalchemy", "[The guide](../develop/outbox.md) shows how to use an outbox.")
-    yield from (*_function(add_tables, "add_tables"), *_class(AsyncOutbox), *_class(Outbox, frozenset(dir(Outbox))))
+    yield from (*_function(add_tables, "add_tables"), *_class(OutboxTables))
+    yield from (*_class(AsyncOutbox), *_class(Outbox, frozenset(dir(Outbox))))
     yield "It has the methods of `AsyncOutbox`, without `await`. A `threading.Event` can stop its `run`."
     yield from ("## raftpay.outbox.django", *_class(DjangoOutbox, frozenset(dir(Outbox))))
     yield "It has the same methods. `add` takes the alias of the database in place of a session, and handlers get it."
+    yield (
+        "The models `Entry`, `Balance` and `Position` of `raftpay.outbox.django.models` have the columns of "
+        "[OutboxTables](#outboxtables). An `Entry` also has `time`, which is its `ledger_time` as a datetime."
+    )
     yield "## raftpay.outbox"
     for kind in (
         outbox.OutboxOptions,
         outbox.OutboxEntry,
         outbox.Freeze,
         outbox.Health,
+        outbox.CheckReport,
+        outbox.Difference,
         outbox.OutboxError,
         outbox.IdTaken,
     ):

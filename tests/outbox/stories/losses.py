@@ -43,6 +43,7 @@ KINDS_OF_LOSS = ("tail", "tail", "chosen point", "chosen point", "rollback", "wa
 EVENT_KINDS = ("transfer.made", "hold.posted", "hold.expired")
 PAUSES_S = (0, 0, 0, 1, 40, 700, 50_000)
 TIMEOUTS_S = (0, 30, 600, 100_000)
+PREFIXES = ("ann", "cho", "new", "sales")
 ROUNDS_MAX = 300
 
 
@@ -149,7 +150,11 @@ class LossStory:
             app, request = self.dice.choice(self.apps), (draw or self.requests.draw)()
             if self.dice.random() < 0.1:
                 self.ledger.lose_next_reply()
-            entry = app.add(request)
+            if self.dice.random() < 0.2:
+                with app.transaction() as tx:
+                    (entry,) = app(app.outbox.add_many(tx, [request], then=app.handler))
+            else:
+                entry = app.add(request)
             self.entries.append((app, entry))
             while app.wait(entry).state == "waiting":
                 pass
@@ -196,6 +201,7 @@ class LossStory:
         admitted = len(ledger.log)
         self.repeat(old, expected, mistakes)
         self.compare(expected, lost, late)
+        self.compare_tables(self.dice.choice(self.apps))
         ledger.waive()
         return admitted
 
@@ -310,6 +316,31 @@ class LossStory:
                     )
                     self.seen["a payment that was given up"] += "lost" in states
 
+    def compare_tables(self, app):
+        """The table has the ledger's balances, and `check` lists exactly the other application's payments."""
+        report = app(app.outbox.check(datetime.fromtimestamp(0, UTC)))
+        with InMemoryClient(self.ledger) as client:
+            accounts = client.list_accounts(AccountsQuery(limit=1000)).items
+            transfers = client.query_transfers(TransferQuery(limit=1000)).items
+        rows = "id || ' ' || balance || ' ' || debits_pending || ' ' || credits_pending || ' ' || status"
+        expect(
+            "the table of balances",
+            sorted(app.sql(f"SELECT {rows} FROM raftpay_balance")),
+            sorted(
+                f"{one.id} {one.balance} {one.debits_pending} {one.credits_pending} {one.status}"
+                for one in accounts
+                if one.id.startswith(PREFIXES)
+            ),
+        )
+        others = {entry.request_id for owner, entry in self.entries if owner is not app}
+        unexplained = {
+            ("unexplained", id_)
+            for one in transfers
+            if (id_ := one.transaction_id or one.id) in others and not one.is_successor
+            if one.debit_account.startswith(PREFIXES) or one.credit_account.startswith(PREFIXES)
+        }
+        expect("the check", {(difference.kind, difference.id) for difference in report.differences}, unexplained)
+
 
 def has(ledger, entry):
     state, request = ledger.state, entry.request
@@ -365,7 +396,10 @@ def loss_faults_of(seed, adapter, folder, seen):
         for name in "ab"[: Random(seed).choice((1, 2, 2))]:
             url = f"sqlite:///{shutil.copy(template, folder / f'{name}.db')}"
             app = NotingApplication(
-                adapter, url, lambda is_async: (AsyncInMemoryClient if is_async else InMemoryClient)(ledger)
+                adapter,
+                url,
+                lambda is_async: (AsyncInMemoryClient if is_async else InMemoryClient)(ledger),
+                balances=PREFIXES,
             )
             apps.append(stack.enter_context(closing(app)))
             app.subscribe(*EVENT_KINDS)
