@@ -146,7 +146,7 @@ def test_an_unfreeze_of_one_direction_with_an_id_takes_effect_once() -> None:
     assert answer("account", "show", alice)["freeze_only"] == "debits"
     answer("account", "freeze", alice)
     assert raftpay(*unfreeze).stdout == f"{alice} is unchanged: this unfreeze took effect earlier\n"
-    assert "freeze_only" not in answer("account", "show", alice)
+    assert not answer("account", "show", alice)["freeze_only"]
 
 
 # ---- transfers
