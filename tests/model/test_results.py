@@ -50,6 +50,8 @@ OPERATOR_NAMES = [
     "overdraft_limit_invalid",
     "overdraft_limit_below_use",
     "metadata_invalid",
+    "exists",
+    "exists_with_different_fields",
 ]
 
 ENUMS = [(CreateAccountResult, ACCOUNT_NAMES), (CreateTransferResult, TRANSFER_NAMES), (OperatorResult, OPERATOR_NAMES)]
@@ -103,6 +105,7 @@ def test_created_exists_and_done_and_no_others_are_ok() -> None:
         "CreateTransferResult.CREATED",
         "CreateTransferResult.EXISTS",
         "OperatorResult.DONE",
+        "OperatorResult.EXISTS",
     ]
     assert [full_name(result) for result in ALL if result.is_ok] == ok
 

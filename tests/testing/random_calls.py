@@ -98,6 +98,18 @@ class RandomArguments:
             return 2**62
         return self.one_of(0, 1, 5, 10, 50, 100, 100, 300, 1000, self.rng.randint(1, 30_000))
 
+    def freeze_id(self) -> str:
+        return f"f{self.rng.randrange(20)}"
+
+    def account_action(self) -> tuple[list[Any], dict[str, Any]]:
+        """A freeze or an unfreeze always gets an id, because each client would make another."""
+        action = self.one_of(*OperatorAction, *[OperatorAction.UNFREEZE] * 6)
+        options = self.some(0.3, overdraft_limit=self.amount())
+        options |= self.some(0.1, only=self.one_of("debits", "credits"), reason="why")
+        if action not in (OperatorAction.SET_OVERDRAFT_LIMIT, OperatorAction.FORCE_OVERDRAFT_LIMIT):
+            options["id"] = self.freeze_id()
+        return [action, self.account_id()], options
+
     def amount_or_all(self) -> Any:
         return self.rng.choice([None, self.amount()])
 
@@ -283,13 +295,7 @@ METHODS: dict[str, tuple[int, Callable[[RandomArguments], Arguments]]] = {
     "void_transaction": (2, lambda d: ([d.new_id(), d.old_id("transaction")], d.writing())),
     "close_account": (1, lambda d: ([d.new_id(), d.spare_account_id()], {"credit_account": d.account_id()})),
     "update_account": (2, lambda d: ([d.account_id(), d.spoiled({d.rng.choice("abc"): d.one_of("x", None)})], {})),
-    "operate": (
-        2,
-        lambda d: (
-            [d.one_of(*OperatorAction, *[OperatorAction.UNFREEZE] * 6), d.account_id()],
-            d.some(0.3, overdraft_limit=d.amount()) | d.some(0.1, only=d.one_of("debits", "credits"), reason="why"),
-        ),
-    ),
+    "operate": (2, RandomArguments.account_action),
     "set_unit": (1, lambda d: ([d.one_of("USDC", "PTS", "EUR", "XAU"), d.one_of(0, 6, 19)], {})),
     "set_day_offset": (1, lambda d: ([d.day_offset()], {})),
     "close_period": (1, RandomArguments.period_end),
@@ -298,6 +304,7 @@ METHODS: dict[str, tuple[int, Callable[[RandomArguments], Arguments]]] = {
     "lookup_transfers": (3, _query(lambda d: d.many(d.old_id))),
     "lookup_transactions": (2, _query(lambda d: d.many(lambda: d.old_id("transaction")))),
     "lookup_refusals": (1, _query(lambda d: d.many(d.old_id))),
+    "lookup_freezes": (1, _query(lambda d: d.many(lambda: (d.account_id(), d.freeze_id())))),
     "audit_subjects": (1, _query(lambda d: d.many(d.old_id))),
     "related_transfers": (2, _query(RandomArguments.old_id)),
     "account_activity": (2, _query(RandomArguments.activity_query)),

@@ -102,6 +102,7 @@ def test_the_note_of_a_freeze_is_no_transfer_and_no_transaction(bank):
     assert bank.ledger.lookup_transfers(["freeze ann f"]) == bank.ledger.lookup_transactions(["freeze ann f"]) == [None]
 
 
+@pytest.mark.medium
 def test_lost_requests_give_the_result_of_their_original_order_whenever_they_come_back():
     story = [
         freeze("1", "", "court"),

@@ -89,7 +89,7 @@ def test_payers_send_every_kind_of_query() -> None:
         "list_access",
         "audit_subjects",
         "losses",
-        *("open_holds", "balances", "period", "related_transfers", "value_transfers"),
+        *("open_holds", "balances", "period", "related_transfers", "value_transfers", "lookup_freezes"),
         "units",
         "account_activity",  # It reads the rows of `account_balances`, and the states of `lookup_transfers`.
         "balance_with_currency",  # Only gateways send it, and its balances are those of `balance_at`.
