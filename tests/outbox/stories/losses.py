@@ -134,7 +134,7 @@ class LossStory:
             customers = [Account(name, "EUR", flags=NO_OVERDRAFT) for name in self.requests.customers]
             client.create_accounts([*customers, *(Account(name, "EUR") for name in ("bank", "sales", "late"))])
         first_cut = 0
-        for _ in range(self.dice.choice((1, 1, 2, 3))):
+        for _ in range(self.dice.choices((1, 2, 3), (7, 2, 1))[0]):
             self.act(self.dice.randint(0, 8))
             self.operate()
             # A later loss may also take some of what has come back from an earlier one.
