@@ -79,7 +79,7 @@ def test_the_outboxes_and_reconcile_leave_the_same_ledger(adapter, tmp_path):
 def test_the_stories_of_losses_reach_every_situation(tmp_path):
     seen = Counter()
 
-    faults = {seed: faults for seed in range(100, 125) if (faults := loss_faults_of(seed, "blocking", tmp_path, seen))}
+    faults = {seed: faults for seed in range(100, 150) if (faults := loss_faults_of(seed, "bare", tmp_path, seen))}
 
     assert (faults, len(+seen)) == ({}, 10)
 

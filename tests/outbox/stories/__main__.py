@@ -41,6 +41,8 @@ def main(options, stack):
     failed_count, seen = 0, Counter()
     for seed in range(options.seed, options.seed + options.count):
         adapter = ROTATION[seed % len(ROTATION)]
+        if options.losses and seed % 11:
+            adapter = "bare"  # The rules for losses are the same for every ORM.
         repeat = (
             f"python -m tests.outbox.stories 1 --seed {seed}{' --real' * options.real}{' --losses' * options.losses}"
         )

@@ -37,6 +37,7 @@ from raftpay.recovery.reconcile.replay import replay_plan, summarize_plan
 from raftpay.testing import AsyncInMemoryClient, InMemoryClient
 from tests.outbox.application import NotingApplication, create_tables
 from tests.outbox.recoverable import RecoverableLedger
+from tests.outbox.stories.bare import BareApplication
 
 NO_OVERDRAFT = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
 KINDS_OF_LOSS = ("tail", "tail", "chosen point", "chosen point", "rollback", "waived")
@@ -385,7 +386,7 @@ def books_of(ledger):
 def loss_faults_of(seed, adapter, folder, seen):
     """Play the story with this seed, and return what went wrong."""
     if not (template := folder / f"{adapter}.db").exists():
-        create_tables(adapter, f"sqlite:///{template}")
+        create_tables("blocking" if adapter == "bare" else adapter, f"sqlite:///{template}")
     ledger = RecoverableLedger(now=datetime(2127, 1, 30, 20, tzinfo=UTC))
     with (
         ExitStack() as stack,
@@ -395,7 +396,7 @@ def loss_faults_of(seed, adapter, folder, seen):
         apps = []
         for name in "ab"[: Random(seed).choice((1, 2, 2))]:
             url = f"sqlite:///{shutil.copy(template, folder / f'{name}.db')}"
-            app = NotingApplication(
+            app = (BareApplication if adapter == "bare" else NotingApplication)(
                 adapter,
                 url,
                 lambda is_async: (AsyncInMemoryClient if is_async else InMemoryClient)(ledger),
