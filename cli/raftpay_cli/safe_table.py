@@ -1,4 +1,4 @@
-"""The table that all commands print. output.py creates it, and loads this module and the library rich only then."""
+"""Prints a table of parts.py with the library rich, for a terminal or if its cells must wrap."""
 
 import re
 from collections.abc import Iterator
@@ -6,13 +6,13 @@ from copy import copy
 from dataclasses import replace
 from typing import Final
 
+from rich import box
 from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions, RenderResult
 from rich.segment import Segment
 from rich.table import Column, Table
-from rich.text import Text
 
-from raftpay_cli.streams import printable
+from raftpay_cli import parts
 
 # A table column that is allowed to wrap is never made narrower than this many characters.
 FOLDED_WIDTH_MIN: Final = 8
@@ -20,10 +20,32 @@ _NUMBER: Final = re.compile(r"[-+]?[0-9][0-9.,]*")
 
 
 class SafeTable(Table):
-    """A rich table whose cells are printed literally, so that user text cannot inject markup or control characters."""
+    """A rich table in the style that all commands use. On a narrow terminal its cells wrap, and no text is cut off."""
 
-    def add_row(self, *cells: str | Text) -> None:  # type: ignore[override]  # no renderables, no styles of rows
-        super().add_row(*map(literal_text, cells))
+    def __init__(self, source: parts.Table) -> None:
+        self._source = source
+        if source.has_head:
+            super().__init__(
+                box=box.SIMPLE_HEAD,
+                title=source.title,
+                title_justify="left",
+                header_style="bold",
+                show_edge=False,
+                padding=(0, 1, 0, 0),
+            )
+            for column in source.layout:
+                self.add_column(
+                    parts.Text(column.header).__rich__(),
+                    justify="right" if column.is_right_aligned else "left",
+                    overflow="fold",
+                    no_wrap=not column.may_wrap,
+                )
+        else:
+            super().__init__(box=None, show_header=False, pad_edge=False, padding=(0, len(parts.GAP), 0, 0))
+            self.add_column(style="bold", no_wrap=True)
+            self.add_column(overflow="fold")
+        for cells in source.cells:
+            self.add_row(*(cell.__rich__() for cell in cells))
 
     def width_min(self) -> int:
         """Return the smallest table width at which no number is truncated or wrapped."""
@@ -40,7 +62,7 @@ class SafeTable(Table):
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """Leave only the head to rich if no cell wraps, because rich takes a tenth of a millisecond for each cell."""
         # Without Unicode, rich separates the columns with bars instead of spaces.
-        widths = None if options.ascii_only else self._try_unwrapped_widths(options.max_width)
+        widths = None if options.ascii_only or self.box is None else self._source.try_widths(options.max_width)
         if widths is None:
             yield from super().__rich_console__(console, options)
             return
@@ -50,44 +72,19 @@ class SafeTable(Table):
         yield from Table.__rich_console__(head, console, options)
         yield from self._unwrapped_rows(console, widths)
 
-    def _try_unwrapped_widths(self, width_max: int) -> list[int] | None:
-        """Return the width of each column's widest cell, or None if the rows need rich's layout."""
-        if self.box is None or not self.rows:
-            return None
-        widths = []
-        for column in self.columns:
-            texts = [*map(str, (column.header, *column.cells))]
-            # This excludes line breaks, and joiners, which make a character's width depend on its neighbours.
-            if not "".join(texts).isprintable() or any(getattr(cell, "spans", ()) for cell in column.cells):
-                return None
-            widths.append(max(map(cell_len, texts)))
-        # Each column has a space of padding, and another one separates it from the next.
-        return widths if all(widths) and sum(widths) + 2 * len(widths) - 1 <= width_max else None
-
     def _unwrapped_rows(self, console: Console, widths: list[int]) -> Iterator[Segment]:
-        for cells in zip(*(column.cells for column in self.columns), strict=True):
+        for cells in self._source.cells:
             unstyled = ""
-            for cell, column, width in zip(cells, self.columns, widths, strict=True):
-                text = str(cell).rstrip() if column.justify == "right" else str(cell)
-                room = " " * (width - cell_len(text))
-                text = room + text if column.justify == "right" else text + room
-                if isinstance(cell, Text) and cell.style:
+            for cell, text in zip(cells, self._source.padded([cell.plain for cell in cells], widths), strict=True):
+                if cell.style:
                     yield Segment(unstyled)
                     yield Segment(text, console.get_style(cell.style))
-                    unstyled = "  "
+                    unstyled = parts.GAP
                 else:
-                    unstyled += f"{text}  "
+                    unstyled += text + parts.GAP
             yield Segment(unstyled[:-1])
             yield Segment.line()
 
 
 def _column_lines(column: Column) -> list[str]:
     return [line for cell in (column.header, *column.cells) for line in str(cell).splitlines()]
-
-
-def literal_text(value: str | Text) -> Text:
-    """Return the value as rich text with control characters escaped. Only a `Text` keeps its newlines."""
-    if isinstance(value, str):
-        return Text(printable(value))
-    safe = printable(value.plain, kept="\n")
-    return value if safe == value.plain else Text(safe, style=value.style)

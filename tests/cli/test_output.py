@@ -15,13 +15,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from rich.text import Text
 
 from raftpay import Account, Client, TransferQuery, TransferRecord
 from raftpay.local.cluster import LocalCluster
 from raftpay.model import Command, CreateAccounts
 from raftpay_cli.exits import MEANINGS, ExitCode
 from raftpay_cli.output import console, redraw, table
+from raftpay_cli.parts import Text
+from raftpay_cli.safe_table import SafeTable
 from tests.cli.command_tree import all_commands
 from tests.conftest import QUICK
 from tests.payment_files.scripted_node import Fate, ScriptedNode
@@ -370,6 +371,6 @@ def test_a_table_of_short_values_asks_for_no_more_width_than_it_fills(capsys):
     shown = table("id", "kind", "amount", right=["amount"])
     shown.add_row("t1", "post", "1,000,000.00")
 
-    console().print(shown)
+    console().print(SafeTable(shown))
 
-    assert max(map(len, capsys.readouterr().out.splitlines())) == shown.width_min()
+    assert max(map(len, capsys.readouterr().out.splitlines())) == SafeTable(shown).width_min()

@@ -15,7 +15,6 @@ from pathlib import Path
 import click
 import msgspec
 from click.shell_completion import CompletionItem
-from rich.table import Table
 
 from raftpay.client import AsyncClient
 from raftpay.errors import ConfigError, NotCommitted
@@ -28,6 +27,7 @@ from raftpay_cli.command import DefaultCommandGroup, global_options, log_format_
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger_client import open_client
 from raftpay_cli.output import emit, format_duration, format_time_s, say, table
+from raftpay_cli.parts import Table
 from raftpay_cli.settings import CliSettings
 from raftpay_cli.times import parse_time_ns
 

@@ -12,8 +12,6 @@ from importlib import import_module
 from typing import Any, ClassVar, Final
 
 import click
-lazy from rich.table import Table
-lazy from rich.text import Text
 
 from raftpay.app.requests import account_of
 from raftpay.app.views import names_of
@@ -41,6 +39,7 @@ from raftpay_cli.ledger_client import (
     result_json,
 )
 from raftpay_cli.output import emit, format_time, key_value_table, say, styled_word, table
+from raftpay_cli.parts import Table, Text
 from raftpay_cli.payments.options import SEARCH_HELP, label_rows, metadata_option
 from raftpay_cli.settings import CliSettings
 

@@ -18,7 +18,6 @@ from typing import Any, Final
 import click
 import msgspec
 from msgspec.structs import asdict
-lazy from rich.table import Table
 
 from raftpay.client.period_sums import PeriodSheet, PeriodTotals, Since
 from raftpay.client.periods import Finality, Period, start_of_sums, statement_finality, sums_as_of, sums_finality
@@ -42,6 +41,7 @@ from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger_client import open_client, record_json, report_not_found
 from raftpay_cli.output import emit, emit_csv, format_time_s, json_lines, json_text, say, table
+from raftpay_cli.parts import Table
 from raftpay_cli.root import print_error
 from raftpay_cli.settings import CliSettings
 from raftpay_cli.streams import printable, write_error_of

@@ -16,7 +16,6 @@ from typing import Any, Final
 
 import click
 import msgspec
-lazy from rich.table import Table
 
 from raftpay.app.views import names_of
 from raftpay.client import Client
@@ -28,6 +27,7 @@ from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger_client import fetch_up_to, open_client, record_json, report_limit, report_not_found
 from raftpay_cli.output import emit, emit_csv, format_option, format_time, format_time_s, say, table
+from raftpay_cli.parts import Table
 from raftpay_cli.payments.options import SEARCH_HELP, format_metadata, metadata_option
 from raftpay_cli.settings import CliSettings
 from raftpay_cli.times import in_zone, parse_period, period_options

@@ -17,7 +17,6 @@ from typing import Final
 import click
 import msgspec
 from msgspec.structs import replace
-from rich.table import Table
 
 from raftpay.config import ClusterConfig
 from raftpay.core.ledger.snapshot.window import WindowSizes
@@ -32,6 +31,7 @@ from raftpay_cli.amounts import format_money, use_units
 from raftpay_cli.command import CliGroup, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, format_time, key_value_table, say, styled_word, table
+from raftpay_cli.parts import Table
 from raftpay_cli.recovery.backup import identity_option, try_cluster
 from raftpay_cli.recovery.in_place import check_directories, move_advice
 from raftpay_cli.recovery.restore import (

@@ -14,8 +14,6 @@ from typing import Final
 
 import click
 import msgspec
-from rich.table import Table
-from rich.text import Text
 
 from raftpay.client import NodeStatus
 from raftpay.model.types import BATCH_ITEMS_MAX
@@ -23,6 +21,7 @@ from raftpay_cli.command import DefaultCommandGroup, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.interrupts import stop_on_interrupt
 from raftpay_cli.output import emit, is_confirmed, say, table
+from raftpay_cli.parts import Table, Text
 from raftpay_cli.settings import CliSettings
 from raftpay_lab.bench.accounts import CURRENCY, PREFIX, SHAPE_ACCOUNTS
 from raftpay_lab.bench.comparison import RunDifference, differences, other_settings

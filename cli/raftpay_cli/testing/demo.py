@@ -16,13 +16,12 @@ from typing import Final
 import click
 import msgspec
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
-from rich.table import Table
-from rich.text import Text
 
 from raftpay.model import money
 from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import console, emit, say, table
+from raftpay_cli.parts import Table, Text
 from raftpay_cli.settings import CliSettings
 from raftpay_lab.charts.terminal_chart import Ink, columns_of, draw
 from raftpay_lab.charts.timeline import merged

@@ -19,8 +19,6 @@ from typing import Final
 
 import click
 import msgspec
-from rich.table import Table
-from rich.text import Text
 
 from raftpay.admin.drill_history import FOLDER_NAME, PastDrill, read_drill_history
 from raftpay.admin.probe import TIMEOUT_S
@@ -31,6 +29,7 @@ from raftpay.recovery.backup.repository import open_backups
 from raftpay_cli.command import CliGroup, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, key_value_table, say, styled_word, table
+from raftpay_cli.parts import Table, Text
 from raftpay_cli.recovery.backup import identity_option
 from raftpay_cli.settings import CliSettings
 from raftpay_cli.testing.demo import interrupted_by_signals

@@ -14,12 +14,11 @@ from typing import Any
 
 import click
 import msgspec
-from rich.table import Table
-from rich.text import Text
 
 from raftpay_cli.command import CliCommand, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, key_value_table, say, table
+from raftpay_cli.parts import Table, Text
 from raftpay_cli.settings import CliSettings
 from raftpay_lab.sim.faults.injector import IMPOSSIBLE, KINDS, ROLES
 from raftpay_lab.sim.scenarios import damage_everywhere, fleet_run

@@ -6,7 +6,6 @@ import json
 import subprocess
 import sys
 from contextlib import redirect_stdout
-from copy import copy
 from itertools import product
 
 import duckdb
@@ -15,16 +14,17 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from rich.console import Console
 from rich.table import Table
-from rich.text import Text
 
 from raftpay import Account, Client, Transfer, TransferFlag
 from raftpay.analytics.sql import run_sql
 from raftpay.client import new_id
 from raftpay.model import Change, ChangePage
 from raftpay.payment_files import csv_writer
-from raftpay_cli.output import json_lines, json_text, styled_word, table
+from raftpay_cli.output import json_lines, json_text, key_value_table, styled_word, table
+from raftpay_cli.parts import Text, literal_text
 from raftpay_cli.payments.sql import _csv_page
 from raftpay_cli.payments.tail import _print_page
+from raftpay_cli.safe_table import SafeTable
 from tests.cli.payments.commands import raftpay
 
 # Formulas, separators, controls, blanks, joiners, and wide, combining and right-to-left characters.
@@ -149,7 +149,7 @@ def test_a_table_looks_as_if_rich_had_laid_out_each_cell(rows, width, is_termina
     shown = table("id", "amount", "state", right=["amount"], title="Some accounts")
     for row in rows:
         shown.add_row(*row)
-    by_rich = copy(shown)
+    by_rich = SafeTable(shown)
     by_rich.__class__ = Table
 
     def printed(part):
@@ -157,14 +157,27 @@ def test_a_table_looks_as_if_rich_had_laid_out_each_cell(rows, width, is_termina
         return file.getvalue()
 
     colours = "standard" if is_terminal else None
-    assert printed(shown) == printed(by_rich)
+    assert printed(SafeTable(shown)) == printed(by_rich)
+
+
+@given(st.lists(st.tuples(CELLS, CELLS), max_size=3), st.none() | HARMLESS | HOSTILE, st.integers(15, 60))
+@example(rows=[("a ", "1 "), ("漢字", styled_word("open"))], title="Totals", width=80)
+def test_what_is_printed_without_rich_looks_as_if_rich_had_printed_it(rows, title, width):
+    listed = table("id", "amount", right=["amount"], title=title)
+    for row in rows:
+        listed.add_row(*row)
+
+    for part in (listed, key_value_table(rows), *(literal_text(cell) for cell, _ in rows)):
+        by_rich = Console(file=(file := io.StringIO()), width=width, markup=False, emoji=False, force_terminal=False)
+        by_rich.print(part if isinstance(part, Text) else SafeTable(part))
+        assert part.try_plain(width) in (None, file.getvalue())
 
 
 def test_a_table_keeps_its_column_lines_if_stdout_is_not_unicode():
     shown = table("id", "amount", right=["amount"])
     shown.add_row("a", "1")
 
-    Console(file=(file := io.TextIOWrapper(io.BytesIO(), encoding="latin-1")), width=80).print(shown)
+    Console(file=(file := io.TextIOWrapper(io.BytesIO(), encoding="latin-1")), width=80).print(SafeTable(shown))
 
     assert file.buffer.getvalue().splitlines() == [b"id |amount ", b"---+-------", b"a  |     1 "]
 

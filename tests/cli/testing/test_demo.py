@@ -8,6 +8,8 @@ import pytest
 from rich.console import Console
 
 from raftpay.model import CurrencyTotals
+from raftpay_cli.parts import Table
+from raftpay_cli.safe_table import SafeTable
 from raftpay_cli.testing.demo import report_parts
 from raftpay_lab.charts.timeline import ChartMark, MarkKind, Series, TimeSpan
 from raftpay_lab.demo.result import DemoResult, DemoSetting, FailoverTimes, Latency, Rates
@@ -41,7 +43,7 @@ def printed(result: DemoResult) -> str:
     paper = io.StringIO()
     console = Console(width=80, file=paper)
     for part in report_parts(result, Path("demo-out")):
-        console.print(part)
+        console.print(SafeTable(part) if isinstance(part, Table) else part)
     return paper.getvalue()
 
 
