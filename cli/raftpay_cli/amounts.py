@@ -13,9 +13,9 @@ from typing import Final
 import click
 
 from raftpay.model import money
-from raftpay.model.money import notation
 from raftpay.model.money.units import FIXED, NO_UNITS, Units, decimals_of
 from raftpay.model.types import AMOUNT_MAX
+lazy from raftpay.model.money import notation
 
 MINOR_HELP: Final = "The amount is in minor units (cents): 1234 is 12.34 EUR."
 # The key in click's `context.meta` under which `use_units` stores its function.

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Final
 
 from raftpay.admin.discovery import ClusterSurvey
-from raftpay.admin.forked_peers import forked_peers
 from raftpay.analytics.sql import DAMAGE_ADVICE
 from raftpay.core.history.chain import DERIVED_FOLDER, FOLDER, Manifest, is_catalog, segments_in
 from raftpay.core.history.chain_reader import ChainReader
@@ -23,6 +22,7 @@ from raftpay.core.replica.replay import last_entry, replay
 from raftpay.core.storage.directory import read_identity
 from raftpay.core.storage.disk import RealDisk
 from raftpay.errors import ConfigError, CorruptionError, DataDirectoryError
+lazy from raftpay.admin.forked_peers import forked_peers
 
 _SIZES: Final = WindowSizes()
 # A read may be inconsistent while a node is writing to the directory, so it is tried up to this many times.

@@ -8,6 +8,8 @@ client certificate, as in `raftpay.Client`, or None without TLS.
 implement the liveness and readiness checks. They return a sentence for the operator, or "" if the check passes.
 """
 
+__lazy_modules__ = ["raftpay.health.status_checks", "raftpay.support.wire.tls", "ssl"]
+
 import socket
 import ssl
 import time

@@ -56,10 +56,10 @@ from raftpay.model.protocol import NodeStatus
 from raftpay.model.protocol.ledger_state import LedgerState
 from raftpay.model.types import TIME_MAX
 from raftpay.recovery.backup.catalog import list_paged
-from raftpay.recovery.backup.rebuild import rebuild_ledger
-from raftpay.recovery.backup.repository import BackupHistory, BackupRepository
 from raftpay.recovery.backup.stores.store import FolderStore, ObjectStore, abandoned_parts, check_put_new, open_store
 from raftpay.support.times import utc_text
+lazy from raftpay.recovery.backup.rebuild import rebuild_ledger
+lazy from raftpay.recovery.backup.repository import BackupHistory, BackupRepository
 
 _DEFAULT_SIZES: Final = WindowSizes()
 # Opening a data directory can fail if its node writes to it at that moment, so it is tried up to this many times.

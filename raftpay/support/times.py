@@ -4,6 +4,8 @@
 offset. It reads the time 12.5 as half a second after noon. It also drops nanoseconds.
 """
 
+__lazy_modules__ = ["zoneinfo"]
+
 import re
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from functools import lru_cache
@@ -11,9 +13,10 @@ from typing import Final, NamedTuple
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_TWO_DIGITS: Final = [f"{number:02}" for number in range(60)]
 # The text for each of the 1,440 minutes of a day, from "T00:00:" to "T23:59:".
-_MINUTE_TEXTS: Final = [f"T{hour:02}:{minute:02}:" for hour in range(24) for minute in range(60)]
-_SECOND_TEXTS: Final = [f"{second:02}." for second in range(60)]
+_MINUTE_TEXTS: Final = [f"T{hour}:{minute}:" for hour in _TWO_DIGITS[:24] for minute in _TWO_DIGITS]
+_SECOND_TEXTS: Final = [f"{second}." for second in _TWO_DIGITS]
 # An ISO 8601 time, with one line of the pattern for each part: a date or a week (2026-01-31, 20260131, 2026-W05 or
 # 2026-W05-6), an optional time of day, and an optional time zone (Z, UTC, +01:00 or Europe/Paris).
 _ISO_TIME: Final = re.compile(

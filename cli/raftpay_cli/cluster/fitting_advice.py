@@ -14,11 +14,11 @@ from raftpay.errors import LocalClusterError
 from raftpay.health.conditions import START_NODES
 from raftpay.health.election_advice import FIRST_START
 from raftpay.health.findings import Finding
-from raftpay.local.control import ControlRequest, send
 from raftpay.support.environment import CONFIG_NAME, DATA_DEFAULT, GATEWAY_URL_NAME
 from raftpay.support.paths import exists
 from raftpay.support.shell import shell_quote
 from raftpay_cli.settings import CliSettings
+lazy from raftpay.local.control import ControlRequest, send
 
 # Advice that applies only to a local cluster is a sentence of its own, which begins with these words.
 _UNDER_UP: Final = re.compile(r" Under `raftpay up`, [^.]*\.")

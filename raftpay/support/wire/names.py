@@ -10,6 +10,8 @@ Each lookup runs on a thread of its own, because the usual thread pools do not f
 greenlets, and delays the interpreter's exit. libuv's pool crashes a forked child when the child exits.
 """
 
+__lazy_modules__ = ["asyncio", "raftpay.support.futures", "raftpay.support.wire.loop_thread"]
+
 import _socket
 import asyncio
 import contextlib

@@ -4,6 +4,8 @@
 host names that are dialled.
 """
 
+__lazy_modules__ = ["asyncio", "raftpay.support.wire.tls", "raftpay.support.wire.tls_transport"]
+
 import asyncio
 import socket
 import sys

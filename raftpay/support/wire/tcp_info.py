@@ -5,6 +5,8 @@ a slow upload from a silent node. On other systems, or if the call fails, the de
 established connection.
 """
 
+__lazy_modules__ = ["asyncio"]
+
 import asyncio
 import contextlib
 import fcntl

@@ -7,6 +7,13 @@ The folder of a certificate such as `node-n1.crt` or `client-alice.crt` also con
 `nodes-ca.crt`. A node's folder contains `clients-ca.crt` too.
 """
 
+__lazy_modules__ = [
+    "hashlib",
+    "raftpay.support.log",
+    "raftpay.support.wire.tls_expiry",
+    "raftpay.support.wire.tls_watch",
+]
+
 import _ssl
 import asyncio
 import contextlib

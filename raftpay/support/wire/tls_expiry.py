@@ -5,6 +5,8 @@
    fresh certificate that is valid for one day is healthy, unless its CA is about to expire.
 """
 
+__lazy_modules__ = ["ssl"]
+
 import ssl
 import time
 from collections.abc import Hashable, Sequence

@@ -13,6 +13,8 @@ sockets.py puts a `TlsTransport` between the TCP transport and the application's
 dials, and gives each listening port a `Handshakes`, which does the same for the connections that it accepts.
 """
 
+__lazy_modules__ = ["raftpay.support.wire.limits", "raftpay.support.wire.tls_expiry"]
+
 import asyncio
 import contextlib
 import logging
