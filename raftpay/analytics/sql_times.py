@@ -38,8 +38,8 @@ def in_utc(connection: DuckDBPyConnection, query: str, tree: Node) -> str:
 
     `tree` is the query as `json_serialize_sql` returns it, and is modified in place.
     """
-    has_zoned_texts = any(map(_zoned_text, _nodes(tree)))
-    if not has_zoned_texts and not any(map(_is_zoned, _nodes(tree))):
+    has_zoned_texts = any(map(_zoned_text, nodes_of(tree)))
+    if not has_zoned_texts and not any(map(_is_zoned, nodes_of(tree))):
         return query
     plan = _plan(connection, query)
     error_message = plan.get("error_message", "")
@@ -74,14 +74,14 @@ def _parse_expression(connection: DuckDBPyConnection, expression: str) -> Node:
     return item
 
 
-def _nodes(part: object) -> Iterator[Node]:
+def nodes_of(part: object) -> Iterator[Node]:
     """Yield every object in a JSON tree, parents before their children."""
     if isinstance(part, dict):
         yield part
         part = list(part.values())
     if isinstance(part, list):
         for item in part:
-            yield from _nodes(item)
+            yield from nodes_of(item)
 
 
 # ---- Case 1: values of the type TIMESTAMPTZ
@@ -103,11 +103,11 @@ def _cast_zoned(tree: Node, cast: Node) -> None:
 
     Operands of AT TIME ZONE are left alone, because their type decides the direction of the conversion.
     """
-    zoned = list(filter(_is_zoned, _nodes(tree)))
+    zoned = list(filter(_is_zoned, nodes_of(tree)))
     if any(map(_converts_uncast_column, zoned)):
         # Leave the query unchanged: a cast could change this column's type, and so reverse what AT TIME ZONE does.
         return
-    inner = {id(part) for node in zoned for part in _nodes(list(node.values()))}
+    inner = {id(part) for node in zoned for part in nodes_of(list(node.values()))}
     for node in zoned:
         if id(node) not in inner:
             wrapped = {**cast, "alias": node["alias"], "child": {**node, "alias": ""}}
@@ -119,9 +119,9 @@ def _converts_uncast_column(node: Node) -> bool:
     """Return whether this is an AT TIME ZONE whose operands use a column outside of any cast."""
     if node.get("function_name") != "timezone":
         return False
-    casts = [part for part in _nodes(node) if part.get("class") == "CAST"]
-    within_casts = {id(part) for part in _nodes(casts)}
-    return any(_is_column(part) and id(part) not in within_casts for part in _nodes(node))
+    casts = [part for part in nodes_of(node) if part.get("class") == "CAST"]
+    within_casts = {id(part) for part in nodes_of(casts)}
+    return any(_is_column(part) and id(part) not in within_casts for part in nodes_of(node))
 
 
 def _is_column(node: Node) -> bool:
@@ -147,7 +147,7 @@ def _text_location(constant: Node) -> tuple[Node, str]:
 
 def _casts(plan: Node) -> Iterator[tuple[Node, str]]:
     """Yield each expression that the query plan casts, together with its new type as JSON."""
-    for node in _nodes(plan):
+    for node in nodes_of(plan):
         if node.get("type") == "OPERATOR_CAST":
             yield node.get("child") or node["children"][0], json.dumps(node["return_type"])
 
@@ -160,7 +160,7 @@ def _rewrite_texts(tree: Node, plan: Node) -> bool:
     # For each zoned text, the categories of the types to which the plan casts it. Without a cast, it is a "text".
     uses: dict[str, set[str]] = {}
     cast_types = {id(child): kind for child, kind in _casts(plan)}
-    for node in filter(_zoned_text, _nodes(plan)):
+    for node in filter(_zoned_text, nodes_of(plan)):
         uses.setdefault(_zoned_text(node), set()).add(_category_of(cast_types.get(id(node), "")))
     # Whether the query casts some string to a time. A literal may reach that cast through a column or a list.
     has_late_cast = any(
@@ -168,7 +168,7 @@ def _rewrite_texts(tree: Node, plan: Node) -> bool:
         for child, kind in _casts(plan)
     )
     is_changed = False
-    for node in filter(_zoned_text, _nodes(tree)):
+    for node in filter(_zoned_text, nodes_of(tree)):
         text = _zoned_text(node)
         # A literal that is not in the plan was an argument of `range`, evaluated earlier. Treat it as a time.
         used_as = uses.get(text, {"time"})
@@ -205,7 +205,7 @@ def _utc_text(text: str) -> str:
 
 def _check_conversions(plan: Node) -> None:
     """Raise QueryError if the plan applies AT TIME ZONE to a TIMESTAMP_NS, with a zone other than UTC."""
-    for node in _nodes(plan):
+    for node in nodes_of(plan):
         # In the plan, AT TIME ZONE is the function `timezone` with two arguments.
         name = node["qname"]["path"][-1] if "qname" in node else node.get("name")
         if name != "timezone" or len(node.get("children", ())) != 2:

@@ -53,7 +53,7 @@ class ReplayResult:
     # The index of the snapshot from which the replay began, or 0 for the start of the log.
     snapshot_index: int = 0
     first_index: int = 1  # The journal's first entry.
-    # The term and the payload hash of each journal entry, from `first_index` on.
+    # The term and the payload hash of each journal entry, from `first_index` on. Only a thorough replay hashes.
     terms: array[int] = field(default_factory=lambda: array("Q"))
     payload_hashes: array[int] = field(default_factory=lambda: array("Q"))
     # The last entry that is known to be committed.
@@ -140,7 +140,8 @@ def replay(
     in the backup target. If `released_index` is given, it is the last entry known to be there, and later entries are
     applied only while the backup is not synchronous.
 
-    Without `is_thorough`, the files of old segments are neither opened nor compared with those that the snapshots list.
+    Without `is_thorough`, the files of old segments are neither opened nor compared with those that the snapshots list,
+    and the entries are not hashed.
 
     The state digest is taken after each entry in `digest_indexes`. Problems are listed in the result, not raised. If a
     node is writing to the directory, the replay may see an inconsistent state and should be repeated.
@@ -156,7 +157,7 @@ def replay(
             if is_thorough:
                 result.problems += _different_files(replica.archive, replica.snapshots)
                 result.problems += _damaged_tables(replica.snapshots)
-            _apply_all(replica, result, last_index, digest_indexes, released_index)
+            _apply_all(replica, result, last_index, digest_indexes, released_index, hashes=is_thorough)
             result.ledger = replica.ledger
         except RaftpayError as error:
             result.problems.append(f"snapshot and journal cannot be replayed: {error}")
@@ -169,6 +170,8 @@ def _apply_all(
     last_index: int | None,
     digest_indexes: Container[int],
     released_index: int | None,
+    *,
+    hashes: bool,
 ) -> None:
     """Apply the journal's entries as `replay` describes, fill in `result`, and check that debits equal credits."""
     journal = replica.journal
@@ -189,6 +192,8 @@ def _apply_all(
             result.last_term = journal.term_at(entry.index - 1)
             result.is_held_back = True
             break
+        if hashes:
+            result.payload_hashes.append(int.from_bytes(blake2b(entry.payload, digest_size=8).digest()))
         _replay_entry(entry, replica, result)
         if entry.index > result.snapshot_index and entry.index in digest_indexes:
             result.digests[entry.index] = entry.term, replica.ledger.state_digest()
@@ -246,9 +251,8 @@ def entries_between(journal: Journal, first: int, last: int) -> Iterator[Entry]:
 
 
 def _replay_entry(entry: Entry, replica: StoredReplica, result: ReplayResult) -> None:
-    """Record an entry's term and hash in `result`, and apply the entry unless the snapshot already includes it."""
+    """Record an entry's term in `result`, and apply the entry unless the snapshot already includes it."""
     result.terms.append(entry.term)
-    result.payload_hashes.append(int.from_bytes(blake2b(entry.payload, digest_size=8).digest()))
     if entry.index <= result.snapshot_index:
         return
     ledger = replica.ledger

@@ -5,6 +5,8 @@ and verifying fetched files, run at full speed, one after another. Scrubbing (re
 in between, in small pieces and at a limited rate.
 """
 
+__lazy_modules__ = ["asyncio"]
+
 import asyncio
 import queue
 import threading
@@ -40,7 +42,7 @@ class StepRunner(Protocol):
         ...
 
 
-StepRunnerFactory = Callable[[asyncio.AbstractEventLoop], StepRunner]
+type StepRunnerFactory = Callable[[asyncio.AbstractEventLoop], StepRunner]
 
 
 class BackgroundWorker:

@@ -6,6 +6,8 @@ index in the *mirror*, a small file of metadata by which a start notices lost en
 mirror gets a copy of the entries instead, the disk writes both files at the same time (tail_copy.py).
 """
 
+__lazy_modules__ = ["asyncio"]
+
 import asyncio
 import queue
 import threading
