@@ -152,7 +152,10 @@ def sum_part(ledger: Ledger, lineage: int, request: BalancesRequest) -> Slices[d
     part = ledger.queries.partial_sum(request.query, end, (request.after, request.until))
     progress = yield from part.run(request.progress, request.work_max)
     # A line has the group's name, the currency, the number of accounts, and the sums of the four balances.
-    lines = [(*key, line[0], *map(str, line[1:])) for key, line in part.sums.lines().items()]
+    lines = [
+        (group, currency, count, f"{debits_pending}", f"{debits}", f"{credits_pending}", f"{credits}")
+        for (group, currency), (count, debits_pending, debits, credits_pending, credits) in part.sums.lines().items()
+    ]
     yield  # Let other work run before the reply is encoded.
     position = f"{lineage:x}-{end.row}-{end.account}-{time}"
     return {"lines": lines, "progress": progress, "position": position, "time": time}
