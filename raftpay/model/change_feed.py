@@ -20,8 +20,8 @@ Transfer events are sent as columns, which takes half the CPU time and a quarter
 """
 
 import re
-from collections.abc import Iterator
-from itertools import repeat
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import compress, repeat
 from operator import attrgetter
 from typing import Final, NamedTuple
 
@@ -178,6 +178,12 @@ class TransferColumns(Struct, frozen=True, omit_defaults=True):
         columns = self.sequence, self.cursor, self.kind, self.timestamp, self.by, transfers, balances, self.is_linked
         return list(map(Change, *columns, strict=False))
 
+    def only(self, are_kept: Sequence[bool]) -> TransferColumns:
+        """Return the columns of those events for which `are_kept` has True."""
+        names = [name for name in self.__struct_fields__ if name != "balances"]
+        kept = {name: [*compress(getattr(self, name), are_kept)] for name in names}
+        return TransferColumns(balances=[[*compress(cells, are_kept)] for cells in self.balances], **kept)
+
     def _transfers(self) -> Iterator[TransferRecord]:
         pending_statuses = ["pending" if kind == "hold.placed" else "" for kind in self.kind]
         metadata = [decode_metadata(text) if text else {} for text in self.metadata]
@@ -228,7 +234,14 @@ class PackedPage(ChangePage, frozen=True):
             items += part.changes()
         if self.items and self.columns:
             items.sort(key=attrgetter("sequence"))
-        for place, change in enumerate(items):
-            if change.kind in CHANGED_HOLD_KINDS and change.transfer and change.transfer.flags & CONTINUING:
-                items[place] = replace(change, kind=CHANGED_HOLD_KINDS[change.kind])
-        return ChangePage(items, self.cursor, self.is_end, self.losses, self.is_copy)
+        return ChangePage(with_hold_kinds(items), self.cursor, self.is_end, self.losses, self.is_copy)
+
+
+def with_hold_kinds(changes: Iterable[Change]) -> list[Change]:
+    """Apply CHANGED_HOLD_KINDS to events that have the kinds of their rows."""
+    return [
+        replace(change, kind=CHANGED_HOLD_KINDS[change.kind])
+        if change.kind in CHANGED_HOLD_KINDS and change.transfer and change.transfer.flags & CONTINUING
+        else change
+        for change in changes
+    ]

@@ -316,7 +316,7 @@ def _write_json(report: Statement, time_range: Period, finality: Finality) -> No
     _write(json_text({**head, "opening": _balances(report.opening)})[:-1] + ', "lines": [')
     separator = "\n"
     for lines in _pages_until_stdout_fails(report):
-        _write(separator + json_lines((_line_json(line, time_range) for line in lines), separator=b",\n"))
+        _write(separator + json_lines((_line_json(line, time_range) for line in lines), separator=",\n"))
         separator = ",\n"
     tail = {
         "line_count": report.line_count,
