@@ -293,6 +293,12 @@ def test_the_command_says_how_to_get_more_memory(sealed: Sealed) -> None:
     assert "found '8', expected a size" in unclear.stderr
 
 
+@pytest.mark.parametrize("view", VIEWS)
+def test_each_view_can_be_asked_alone_and_is_listed(sealed: Sealed, view: str) -> None:
+    assert sealed.ask(f"SELECT count(*) >= 0 FROM {view.upper()}") == [(True,)]
+    assert (view,) in sealed.ask("SHOW TABLES")
+
+
 def test_a_mistake_is_explained(sealed: Sealed) -> None:
     with pytest.raises(QueryError, match=r"(?s)Table with name transfer does not exist.*There are transfers, postings"):
         sealed.ask("SELECT * FROM transfer")
