@@ -10,7 +10,7 @@ from raftpay.analytics.export_tables import ExportLayout, day_files
 from raftpay.core.history.columns import segment_of
 from raftpay.core.ledger.ledger import Ledger
 from raftpay.core.replica.state_machine import LedgerStateMachine
-from raftpay.model import Account, Transaction, Transfer
+from raftpay.model import Account, AuditEvent, Transaction, Transfer
 from raftpay.model.internal_accounts import FILES_ACCOUNT, NO_CURRENCY, RUNS_ACCOUNT, SYSTEM_PREFIX
 from raftpay.server.writes import requests
 from tests.analytics.ledgers import DAY, DAYS, START, payloads
@@ -22,6 +22,7 @@ def stored():
     legs = [Transfer("", FILES_ACCOUNT, RUNS_ACCOUNT, 1)] * 2
     accounts = [Account(name, NO_CURRENCY) for name in (FILES_ACCOUNT, RUNS_ACCOUNT)]
     last_requests = [
+        requests.check_single_request(AuditEvent("ann", "looked")),
         requests.check_create_accounts(msgspec.msgpack.encode(accounts)),
         requests.check_create_transactions(msgspec.msgpack.encode([Transaction("own", legs)])),
     ]
