@@ -34,7 +34,7 @@ class Sources:
     def __init__(self, root: Path) -> None:
         self.root = root
         self.built = root / "raftpay/support/native/built"
-        # Paths are strings here, because every program runs this at its start, and pathlib would triple the time.
+        # Paths are strings here, because every program runs this at its start, and pathlib would double the time.
         self._read: dict[str, tuple[int, list[str]]] = {}
         found = dict(_cython_files(os.fspath(root / "raftpay"), "raftpay"))
         self._declarations = {name: path for path, name in found.items() if path.endswith(".pxd")}
