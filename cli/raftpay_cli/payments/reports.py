@@ -18,7 +18,6 @@ from typing import Any, Final
 import click
 import msgspec
 from msgspec.structs import asdict
-lazy from rich.table import Table
 
 from raftpay.client.period_sums import PeriodSheet, PeriodTotals, Since
 from raftpay.client.periods import Finality, Period, start_of_sums, statement_finality, sums_as_of, sums_finality
@@ -42,6 +41,7 @@ from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger_client import open_client, record_json, report_not_found
 from raftpay_cli.output import emit, emit_csv, format_time_s, json_lines, json_text, say, table
+from raftpay_cli.parts import Table
 from raftpay_cli.root import print_error
 from raftpay_cli.settings import CliSettings
 from raftpay_cli.streams import printable, write_error_of
@@ -316,7 +316,7 @@ def _write_json(report: Statement, time_range: Period, finality: Finality) -> No
     _write(json_text({**head, "opening": _balances(report.opening)})[:-1] + ', "lines": [')
     separator = "\n"
     for lines in _pages_until_stdout_fails(report):
-        _write(separator + json_lines((_line_json(line, time_range) for line in lines), separator=b",\n"))
+        _write(separator + json_lines((_line_json(line, time_range) for line in lines), separator=",\n"))
         separator = ",\n"
     tail = {
         "line_count": report.line_count,

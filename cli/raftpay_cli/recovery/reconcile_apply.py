@@ -12,7 +12,6 @@ from functools import partial
 from typing import IO, Any, Final, NamedTuple
 
 import msgspec
-from rich.table import Table
 
 from raftpay.client import Client
 from raftpay.errors import ClientError, ConfigError, NotCommitted, OutcomeUnknown, Rejected
@@ -35,6 +34,7 @@ from raftpay_cli.amounts import format_money
 from raftpay_cli.command import warn
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, is_confirmed, say, table
+from raftpay_cli.parts import Table
 from raftpay_cli.recovery.recover import unapplied_tables
 from raftpay_cli.settings import CliSettings
 

@@ -263,11 +263,15 @@ class LossStory:
         resolve = app.outbox.resolve_loss
         if "name what must stay out" in pause:
             missing = app(app.outbox.missing())
-            names = [name for name in mistakes if any(is_named(name, entry) for entry in missing)]
+            names = []
             if len(self.apps) > 1:
                 # An outbox does not see how money went through the other application's payments.
                 names += [entry.request_id for entry in missing if entry.kind == "request" and not has(expected, entry)]
-            app(resolve(give_up=names))
+            try:
+                app(resolve(give_up=[*mistakes, *names]))
+            except OutboxError as error:
+                assert "matches no entry" in str(error)
+                app(resolve(give_up=names))
         elif doubted := re.search(r"depended on a mistake: (\S+)", pause):
             (entry,) = [entry for entry in app(app.outbox.missing()) if entry.request_id == doubted[1]]
             self.seen["a question of the outbox"] += 1
@@ -351,12 +355,6 @@ def has(ledger, entry):
         return state.queries.has_account(request.id)
     look_up = state.lookup_transfers if isinstance(request, Transfer) else state.lookup_transactions
     return look_up([request.id]) != [None]
-
-
-def is_named(name, entry):
-    if name.endswith("*"):
-        return entry.request_id.startswith(name[:-1])
-    return name == entry.request_id or (name == "cho" and '"cho"' in entry.body)
 
 
 def books_of(ledger):
