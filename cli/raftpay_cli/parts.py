@@ -90,7 +90,7 @@ class Table:
         self.has_head = has_head
         self.cells: list[list[Text]] = []
 
-    def add_row(self, *cells: str | Text) -> None:  # type: ignore[override]
+    def add_row(self, *cells: str | Text) -> None:
         """Add a row. If it has too few cells, the last ones are empty."""
         self.cells.append([*map(literal_text, cells), *[Text()] * (len(self.layout) - len(cells))])
 

@@ -85,7 +85,8 @@ def step_of(
     """Return the step that brings back a transaction, or one linked chain of transfers, which `by` had sent."""
     transfers = payment.legs if isinstance(payment, Transaction) else payment
     # A day of 0 names no original day, which the bookkeeping records of `raftpay pay` do not need.
-    day = 0 if transfers[-1].debit_account == FILES_ACCOUNT else calendar.day_of(booked_at)
+    is_bookkeeping = bool(transfers) and transfers[-1].debit_account == FILES_ACCOUNT
+    day = 0 if is_bookkeeping else calendar.day_of(booked_at)
     if isinstance(payment, Transaction):
         transaction = replace(payment, legs=[as_replayed(leg) for leg in transfers])
         return Step(CreateTransactions([transaction], by), expired=[*expired], day=day)

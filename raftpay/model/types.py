@@ -56,7 +56,7 @@ FREEZE_VERSION: Final = 7
 # 1. a freeze only adds to an earlier one, instead of replacing it (rules/freezes.py);
 # 2. a limited caller cannot post a hold on an account of its own whose debits are frozen.
 FREEZE_IDS_VERSION: Final = 8
-# This command version added ExpireHold, and the replays that a limited caller sends for itself (rules/replays.py).
+# This command version added SenderReplay and ExpireHold.
 SENDER_REPLAYS_VERSION: Final = 8
 
 AMOUNT_MAX: Final = 2**63 - 1
@@ -578,6 +578,15 @@ class ReplaySteps(Struct, frozen=True, array_like=True, tag=9):
         return sum(step.weight for step in self.steps)
 
 
+class SenderReplay(ReplaySteps, frozen=True, array_like=True, tag=16):
+    """A replay of the caller's own requests, which is trusted less than an operator's. It exists since version 8.
+
+    may_force: whether the caller may send FORCED transfers. `planned_at` is not used.
+    """
+
+    may_force: bool = False
+
+
 Request = (
     CreateAccounts
     | CreateTransfers
@@ -589,6 +598,7 @@ Request = (
     | SetSetting
     | AuditEvent
     | ReplaySteps
+    | SenderReplay
 )
 
 

@@ -7,6 +7,7 @@ The table is loaded from a listing of the accounts: at first, for a new prefix, 
 listing began then bring every account to the same instant.
 """
 
+import logging
 from collections.abc import Collection, Iterable
 from itertools import batched
 from typing import Final, NamedTuple
@@ -19,6 +20,7 @@ from raftpay.model.fields import is_id
 from raftpay.outbox import statements
 from raftpay.outbox.binding import DEADLINE_S, AnyClient, LedgerBinding
 from raftpay.outbox.entries import OutboxError
+from raftpay.outbox.recording import error_text, is_outage
 from raftpay.outbox.store import OutboxStore, json_text, log, result_of
 
 _PAGE: Final = 1000
@@ -138,6 +140,20 @@ class BalanceTable[Tx]:
         rows = await self._store.run(statements.POSITION)
         return position_of(*rows[0]) if rows else None
 
+    async def try_update(self, known_error: str) -> bool:
+        """Do what `update` does, but record an error for the health instead of raising it. Payments must go on."""
+        has_more, error = False, ""
+        try:
+            has_more = await self.update()
+        except Exception as failure:
+            if is_outage(failure):
+                raise
+            error = f"The table of balances is out of date. {error_text(failure)}"
+        if error != known_error:
+            log.log(logging.ERROR if error else logging.INFO, "%s", error or "the table of balances is kept again")
+            await self._store.run(statements.NOTE_BALANCES_ERROR, error=error or None)
+        return has_more
+
     async def update(self) -> bool:
         """Bring the table closer to the ledger, and return whether more events are ready."""
         if not self.prefixes:
@@ -187,6 +203,7 @@ class BalanceTable[Tx]:
             return False
         async with self._store.transaction() as tx:
             await self._store.execute(tx, statements.CLEAR_POSITION)
+            await self._store.execute(tx, statements.NOTE_BALANCES_ERROR, error=None)
             await self._store.execute(tx, statements.DELETE_BALANCES, prefix=prefix)
         return True
 

@@ -33,7 +33,7 @@ class LedgerBinding[Tx]:
         self._begins_at_end = begins_at_end
         self._client: AnyClient | None = None
         self.controller: AnyClient | None = None
-        self._writers: dict[tuple[AnyClient, str, str, bool], AnyClient] = {}
+        self._writers: dict[tuple[AnyClient, str, str], AnyClient] = {}
         self._own_clients: list[AnyClient] = []
 
     @property
@@ -91,15 +91,13 @@ class LedgerBinding[Tx]:
             )
         return info
 
-    async def writer(
-        self, client: AnyClient, ledger_id: str, lineage: str, *, deadline_s: float, repeats: bool = False
-    ) -> AnyClient:
+    async def writer(self, client: AnyClient, ledger_id: str, lineage: str, *, deadline_s: float) -> AnyClient:
         """Return a client like this one, from which only that ledger takes writes, and only in that lineage."""
-        key = client, ledger_id, lineage, repeats
+        key = client, ledger_id, lineage
         if (writer := self._writers.get(key)) is None:
             await self.describe(ledger_id, client, deadline_s)
             # A client connects only when it is first used, so one that loses a race with another thread needs no close.
-            writer = self._writers.setdefault(key, client.for_lineage(int(lineage, 16), repeats=repeats))
+            writer = self._writers.setdefault(key, client.for_lineage(int(lineage, 16)))
         return writer
 
     async def close(self) -> None:

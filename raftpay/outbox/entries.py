@@ -121,7 +121,7 @@ class Health(Struct, frozen=True):
     waiting, oldest_s: how many entries wait, and for how long the oldest has waited.
     failing: the first 100 waiting entries whose last attempt has failed, each with its `error`.
     review: how many entries are in review.
-    stalled: why the workers copy no events from the ledger, or "".
+    stalled: why the workers copy no events or no balances from the ledger, or "".
     """
 
     pause: str

@@ -16,7 +16,7 @@ from raftpay.outbox import statements
 from raftpay.outbox.binding import DEADLINE_S, AnyClient, LedgerBinding
 from raftpay.outbox.entries import Freeze, OutboxEntry, Request, request_to_send, transfers_in
 from raftpay.outbox.records import look_up, look_up_rows
-from raftpay.outbox.store import OutboxStore
+from raftpay.outbox.store import OutboxStore, result_of
 
 PAGE: Final = 1000
 
@@ -57,10 +57,10 @@ class MissingEntries[Tx]:
         self._ledger_id = ledger_id
         self.lineage = lineage
 
-    async def client_for(self, request: Request | None = None, *, repeats: bool = False) -> AnyClient:
+    async def client_for(self, request: Request | None = None) -> AnyClient:
         """Return a client of this lineage that may send the request."""
         client = self._binding.client_for(request)
-        return await self._binding.writer(client, self._ledger_id, self.lineage, deadline_s=DEADLINE_S, repeats=repeats)
+        return await self._binding.writer(client, self._ledger_id, self.lineage, deadline_s=DEADLINE_S)
 
     async def first_time(self) -> int:
         """Return the original time of the first missing row, or TIME_MAX if there is none."""
@@ -82,7 +82,11 @@ class MissingEntries[Tx]:
         freeze = next((row.request for row in rows if isinstance(row.request, Freeze)), None)
         requests = {row.entry.number: row.request for row in rows}
         records = await look_up_rows(await self.client_for(), requests, await self.client_for(freeze))
-        return {number: record.time for number, record in records.items()}
+        # A freeze keeps its original time if it has come back. A time that is too late only causes another lookup.
+        now = (await result_of((await self.client_for()).clock())).time if freeze else 0
+        return {
+            number: now if isinstance(record.request, Freeze) else record.time for number, record in records.items()
+        }
 
     async def compare(self, rows: Sequence[LostEntry]) -> list[LostEntry]:
         """Unmark the requests that the ledger has, because they survived or are back, and return the other rows."""

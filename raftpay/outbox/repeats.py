@@ -8,15 +8,16 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from msgspec import msgpack
+
 from raftpay import Account, CreateAccountResult, CreateTransferResult, OperatorResult, Transaction, Transfer
 from raftpay.model import TIME_MAX
 from raftpay.model.protocol import LostRequests, OperateRequest
 from raftpay.model.results import Result
 from raftpay.outbox import statements
 from raftpay.outbox.binding import DEADLINE_S
-from raftpay.outbox.entries import Freeze, transfers_in
+from raftpay.outbox.entries import Freeze
 from raftpay.outbox.missing import LostEntry, MissingEntries
-from raftpay.outbox.sending import create_all
 from raftpay.outbox.store import OutboxStore, result_of
 
 OTHERS_FIRST: Final = (
@@ -26,9 +27,7 @@ OTHERS_FIRST: Final = (
 # A worker asks again every 5 seconds, so with this it waits for its turn all the time.
 _PATIENCE_S: Final = 5.0
 _ANNOUNCE_S: Final = 5.0
-# One request to the ledger has at most this many transfers or bytes, or else a single entry.
-_LEGS_MAX: Final = 1000
-_BYTES_MAX: Final = 1 << 19
+_WEIGHT_MAX: Final = 1000
 _RESULTS: Final[dict[type, type[Result]]] = {Account: CreateAccountResult, Freeze: OperatorResult}
 
 
@@ -83,17 +82,13 @@ class Repeater[Tx]:
     async def _send(self, rows: Sequence[LostEntry]) -> str:
         """Repeat rows of one kind, and return the first refusal, or ""."""
         first = rows[0]
-        if _lacks_legs(first):
-            assert first.request is not None
-            client = await self._missing.client_for(repeats=self._is_open)
-            (outcome,) = await create_all(client, [first.request], DEADLINE_S)
-            return f"{first.entry.request_id}: {outcome.result.wire_name}" if await self._missing.compare(rows) else ""
         client = await self._missing.client_for(first.request)
         while rows:
             at, count, result = await result_of(client.repeat_lost(_as_lost_requests(rows), deadline_s=DEADLINE_S))
-            if first.request is None:
-                await self._missing.unmark({row.entry.number: at for row in rows})
-                return ""
+            if first.request is None or isinstance(first.request, Freeze):
+                # These pass even if the ledger has them already, and a lookup may not find them afterwards.
+                await self._missing.unmark({row.entry.number: at for row in rows[:count]})
+                return f"{rows[count].entry.request_id}: {_name_of_result(first, result)}" if result else ""
             # The refused request may be one that another process has just brought back, and the next ones too.
             absent = await self._missing.compare(rows)
             if absent and count < len(rows) and absent[0] is rows[count]:
@@ -102,24 +97,18 @@ class Repeater[Tx]:
         return ""
 
 
-def _lacks_legs(row: LostEntry) -> bool:
-    """Version 1 of the tables has not stored what a reversal has moved, so it is sent as an ordinary repeat."""
-    return isinstance(row.request, Transaction) and not row.request.legs
-
-
 def _batches(page: Sequence[LostEntry]) -> Iterator[list[LostEntry]]:
     batch: list[LostEntry] = []
-    leg_count = size_bytes = 0
+    weight = 0
     for row in page:
-        leg_count += len(transfers_in(row.request))
-        size_bytes += len(row.entry.body)
-        is_full = leg_count > _LEGS_MAX or size_bytes > _BYTES_MAX
-        if batch and (
-            is_full or type(row.request) is not type(batch[0].request) or any(map(_lacks_legs, (row, batch[0])))
-        ):
+        # A transfer weighs one, and so does each further 512 bytes. A reversal of version 1 does not list its legs.
+        leg_count = row.request.weight if isinstance(row.request, Transaction) else 1
+        row_weight = leg_count + len(msgpack.encode(row.request)) // 512
+        if batch and (weight + row_weight > _WEIGHT_MAX or type(row.request) is not type(batch[0].request)):
             yield batch
-            batch, leg_count, size_bytes = [], len(transfers_in(row.request)), len(row.entry.body)
+            batch, weight = [], 0
         batch.append(row)
+        weight += row_weight
     yield batch
 
 

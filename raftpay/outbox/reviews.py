@@ -30,7 +30,7 @@ class Reviews[Tx]:
             ((waiting, age),) = await self._store.execute(tx, statements.BACKLOG)
             failing = [OutboxEntry(*row) for row in await self._store.execute(tx, statements.FAILING)]
             ((review,),) = await self._store.execute(tx, statements.COUNT_IN_REVIEW)
-        pause, stalled = (state.pause, state.stalled) if state else ("", "")
+        pause, stalled = (state.pause, state.stalled or state.balances_error) if state else ("", "")
         return Health(pause, waiting, max(age or 0, 0) / 1e9, failing, review=review, stalled=stalled)
 
     async def page(self, after: int) -> list[OutboxEntry]:

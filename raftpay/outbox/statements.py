@@ -24,8 +24,8 @@ that must be repeated after a loss (missing.py):
 `raftpay_state` has a single row, which `OutboxState` in store.py describes. `raftpay_subscription` has a row for each
 handler of events and each kind and prefix that it wants, with the time when that was added. balances.py describes
 `raftpay_balance` and `raftpay_position`. Version 1 lacks those three tables, and the columns `name`, `digest`,
-`amount`, `behind`, `repeated_at`, `stalled`, `sender` and `decision`. A migration only adds them, and the first process
-of version 2 that sends anything raises the number.
+`amount`, `behind`, `repeated_at`, `stalled`, `sender`, `decision` and `balances_error`. A migration only adds them, and
+the first process of version 2 that sends anything raises the number.
 
 A transaction that writes does so in its first statement, because SQLite cannot wait for a lock that it needs later.
 A list is passed as the JSON parameter `rows`, so that each statement has one text, and the database can keep its plan.
@@ -82,7 +82,8 @@ LIMIT_LOCK_WAITS: Final = "SELECT set_config('lock_timeout', :milliseconds, TRUE
 # The state.
 
 STATE: Final = """SELECT version, ledger_id, lineage, compared_lineage, ancestry, pause, cursor, forks, pruned_until,
-    COALESCE(stalled, ''), COALESCE(sender, ''), COALESCE(decision, '') FROM raftpay_state"""
+    COALESCE(stalled, ''), COALESCE(sender, ''), COALESCE(decision, ''), COALESCE(balances_error, '')
+    FROM raftpay_state"""
 # A process of an earlier version sends nothing from then on.
 RAISE_VERSION: Final = f"UPDATE raftpay_state SET version = {VERSION} WHERE version < {VERSION}"
 CREATE_STATE: Final = f"""INSERT INTO raftpay_state
@@ -256,6 +257,7 @@ MOVE_POSITION: Final = """INSERT INTO raftpay_position AS p (id, prefixes, curso
     ON CONFLICT (id) DO UPDATE SET prefixes = excluded.prefixes, cursor = excluded.cursor,
         ledger_time = excluded.ledger_time WHERE p.cursor = :old_cursor AND p.prefixes = :old_prefixes
     RETURNING id"""
+NOTE_BALANCES_ERROR: Final = "UPDATE raftpay_state SET balances_error = CAST(:error AS TEXT)"
 CLEAR_POSITION: Final = "DELETE FROM raftpay_position"
 CLEAR_BALANCES: Final = "DELETE FROM raftpay_balance"
 DELETE_BALANCES: Final = "DELETE FROM raftpay_balance WHERE strpos(id, :prefix) = 1"
@@ -278,10 +280,8 @@ BEGIN_COMPARISON: Final = """UPDATE raftpay_state SET compared_lineage = :lineag
 # From here on, a stalled sender cannot record an answer of the old ledger, which the comparison would not see.
 FENCE: Final = "UPDATE raftpay_outbox SET lineage = :lineage WHERE answered_at IS NULL OR is_missing"
 _IS_GIVEN_UP: Final = "result IN ('given_up', 'lost')"
-# A freeze keeps its original time when it comes back, so its time does not say whether a later loss includes it.
 SUSPECT: Final = f"""UPDATE raftpay_outbox SET is_missing = TRUE, lineage = :lineage
-    WHERE ({_BOOKED_AT} > :since OR (kind = 'freeze' AND name IS NOT NULL AND ledger_time > 0))
-        AND kind IN ('request', 'freeze', 'expiry') AND state IN ('waiting', 'done')
+    WHERE {_BOOKED_AT} > :since AND kind IN ('request', 'freeze', 'expiry') AND state IN ('waiting', 'done')
         AND NOT {_IS_GIVEN_UP} AND digest IS NULL"""
 LOST_ENTRY: Final = f"{ENTRY}, as_paid, needs, {_BOOKED_AT}"
 MISSING: Final = f"""SELECT {LOST_ENTRY} FROM raftpay_outbox

@@ -65,6 +65,7 @@ class OutboxState(Struct, frozen=True):
     stalled: why no events are copied, or "".
     sender: the random name under which this outbox takes turns with others after a loss, or "" before the first.
     decision: what `resolve_loss` has been told during this pause as JSON (giving_up.py), or "".
+    balances_error: why the table of balances is not kept up to date, or "".
     """
 
     version: int
@@ -79,6 +80,7 @@ class OutboxState(Struct, frozen=True):
     stalled: str
     sender: str
     decision: str
+    balances_error: str
 
 
 async def result_of[T](value: T | Awaitable[T]) -> T:

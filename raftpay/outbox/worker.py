@@ -81,7 +81,7 @@ class OutboxWorker[Tx]:
             self._next_check_s = time.monotonic() + _CHECK_S
             self._may_tidy = not await self._recovery.check()
             state = await self._binding.state()
-        has_more = await self._balances.update()
+        has_more = await self._balances.try_update(state.balances_error)
         if state.pause:
             return None
         if self._may_tidy:

@@ -100,8 +100,7 @@ class RecoverableLedger(InMemoryLedger):
                 self._write(call, check_single_request(event), is_action=True)
             case Operations.repeat_lost:
                 ordinary_form(request)
-                since = min(loss.time for loss in self.losses)
-                replay = replay_of(request, "(local)", self._ledger.tables.calendar, since=since, keeps_days=True)
+                replay = replay_of(request, "(local)", self._ledger.tables.calendar, earliest=0, may_force=True)
                 self._write(call, replay, is_action=False)
             case Operations.repeat_turn:
                 call.answer(self._turn(request))

@@ -421,3 +421,17 @@ def test_after_a_rollback_a_person_decides_on_freezes_that_version_1_has_sent(ap
     app.work()
 
     assert "freezes of an earlier release" in app.health().pause
+
+
+@pytest.mark.parametrize("knows_start", [True, False])
+def test_a_freeze_that_was_made_without_its_id_does_not_come_back(app, ledger, knows_start):
+    """A cluster with a node of 0.14.0 takes no ids."""
+    pay(app, Freeze("ann"))
+    app.sql("UPDATE raftpay_outbox SET added_at = added_at + 1")
+    ledger.operate("unfreeze", "ann")
+    ledger.backed_up = len(ledger.ledger.log)
+
+    lose(ledger, knows_start=knows_start)
+    app.work()
+
+    assert (app.health().pause, freeze_of(ledger, "ann")) == ("", ("open", ""))

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftpay import Account, Transaction, Transfer, TransferFlag
+from raftpay import Account, Rejected, Transaction, Transfer, TransferFlag
 from raftpay.outbox import IdTaken, OutboxError, balances, commands
 from raftpay.outbox.sending import BATCH
 from raftpay.testing import InMemoryClient
@@ -212,6 +212,21 @@ def test_a_prefix_stays_through_a_rolling_deployment_until_it_is_unsubscribed(ap
     app.work()
 
     assert [id_ for id_, _ in rows(app)] == ["seller:1", "seller:2"]
+
+
+def test_an_error_in_the_table_shows_in_the_health_and_stops_no_event(app, monkeypatch):
+    async def forbidden(*_):
+        raise Rejected("this token may use only accounts shop:")
+
+    app.subscribe("transfer.made")
+    with monkeypatch.context() as patched:
+        patched.setattr(balances.AccountChanges, "load", forbidden)
+
+        assert app.work() == ["transfer.made before"]
+        assert "only accounts shop:" in app.health().stalled
+
+    app.work()
+    assert app.health().is_ok
 
 
 @pytest.mark.parametrize("prefixes", ["seller:", ["seller:*"], ["a b"], [1]])

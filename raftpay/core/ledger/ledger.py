@@ -79,6 +79,7 @@ from raftpay.model.types import (
     RepeatTransfers,
     ReplaySteps,
     Request,
+    SenderReplay,
     SetSetting,
     UpdateAccount,
 )
@@ -537,6 +538,10 @@ def _single_item_rule(change: Callable[[LedgerTables, Any, int], int]) -> _Rule:
 
 # `_batch(apply)` returns the rule for a request that has a list of `items`.
 _batch: Final = partial(_Rule, item_count=lambda batch: len(batch.items))
+_REPLAY: Final = _Rule(
+    lambda ledger, request, time: Results(time, replay(ledger._tables, request, time, ledger._transfers.version)),
+    lambda request: request.weight,
+)
 _RULES: Final[dict[type, _Rule]] = {
     CreateAccounts: _batch(Ledger._open_accounts),
     CreateTransfers: _batch(Ledger._create),
@@ -547,10 +552,8 @@ _RULES: Final[dict[type, _Rule]] = {
     AuditEvent: _Rule(Ledger._act, lambda _: 1),
     UpdateAccount: _single_item_rule(update_account),
     SetSetting: _single_item_rule(lambda tables, change, _: tables.settings.change(change)),
-    ReplaySteps: _Rule(
-        lambda ledger, request, time: Results(time, replay(ledger._tables, request, time, ledger._transfers.version)),
-        lambda request: request.weight,
-    ),
+    ReplaySteps: _REPLAY,
+    SenderReplay: _REPLAY,
 }
 
 

@@ -81,7 +81,7 @@ class StateRow(models.Model):
     version = models.IntegerField()
     ledger_id, lineage, compared_lineage, ancestry, pause, cursor, forks = (models.TextField() for _ in range(7))
     pruned_until = models.BigIntegerField()
-    stalled, sender, decision = (models.TextField(null=True) for _ in range(3))
+    stalled, sender, decision, balances_error = (models.TextField(null=True) for _ in range(4))
 
     class Meta:
         db_table = "raftpay_state"

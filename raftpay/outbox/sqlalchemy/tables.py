@@ -67,7 +67,7 @@ def add_tables(metadata: MetaData) -> OutboxTables:
         *required(Integer, "version"),
         *required(Text, "ledger_id", "lineage", "compared_lineage", "ancestry", "pause", "cursor", "forks"),
         *required(BigInteger, "pruned_until"),
-        *(Column(name, Text) for name in ("stalled", "sender", "decision")),
+        *(Column(name, Text) for name in ("stalled", "sender", "decision", "balances_error")),
     )
     Table(
         "raftpay_subscription",

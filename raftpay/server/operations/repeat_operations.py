@@ -14,13 +14,13 @@ from raftpay.model.protocol import LossInfo, LostRequests, TurnRequest
 from raftpay.model.protocol.recovery import Turn
 from raftpay.model.types import SENDER_REPLAYS_VERSION
 from raftpay.server.operations.repeat_turns import RepeatTurns
-from raftpay.server.rpc.callers import may_backdate, with_current_rights
+from raftpay.server.rpc.callers import may_backdate, may_force, with_current_rights
 from raftpay.server.rpc.calls import FORBIDDEN, UNSUPPORTED, Call
 from raftpay.server.writes.account_scope import USED_BY_BATCH, scope_refusal, scope_violation
 from raftpay.server.writes.command_version import agreed_version
 from raftpay.server.writes.create_operations import CreateOperations
 from raftpay.server.writes.group_commit import GroupCommit
-from raftpay.server.writes.lost_writes import first_value_day, ordinary_form, replay_of
+from raftpay.server.writes.lost_writes import ordinary_form, replay_of, value_days, without_balancing
 
 # The longest time for which the leader holds back its answer to a sender that waits for its turn.
 _WAIT_S: Final = 0.5
@@ -49,27 +49,32 @@ class RepeatOperations:
         if not (losses := self._losses()):
             raise ProtocolError("this ledger was never recovered with a loss, so there is nothing to bring back")
         caller = with_current_rights(call.caller, self._ledger.access)
+        lost = without_balancing(lost) if caller.accounts else lost
         operation, batch = ordinary_form(lost)
         if operation not in caller.operations:
             call.refuse(FORBIDDEN, f"{caller.name} may not repeat this: that requires the role {operation.role.value}")
             return
-        if (caller.accounts or lost.expiries) and agreed_version(self._replica) < SENDER_REPLAYS_VERSION:
-            call.refuse(UNSUPPORTED, f"{UNTIL_UPGRADED}, only `raftpay reconcile` can bring this back")
+        if agreed_version(self._replica) < SENDER_REPLAYS_VERSION:
+            call.refuse(UNSUPPORTED, f"{UNTIL_UPGRADED}, only `raftpay reconcile` can bring lost requests back")
             return
-        is_open = any(loss.is_open for loss in losses)
-        since, calendar = min(loss.time for loss in losses), self._ledger.tables.calendar
+        access, calendar, now = self._ledger.access, self._ledger.tables.calendar, self._group_commit.proposer.now_ns()
+        days = value_days(lost)
+        if any(day > calendar.day_of(now) for day in days):
+            raise ProtocolError("value_date: found a day in the future, which no lost request can have had")
+        open_times = [loss.time for loss in losses if loss.is_open]
+        # Without the right to back-date, a payment can count from no earlier than the start of an open loss.
+        earliest = 0 if may_backdate(call.caller, access) else min(open_times, default=now)
         prefix = caller.accounts
         if batch is not None:
             if prefix and (complaint := scope_violation(operation, USED_BY_BATCH[operation], batch, prefix)):
                 call.refuse(FORBIDDEN, scope_refusal(caller.name, prefix, complaint))
                 return
-            # A request may have got its value date when it came back from an earlier loss. That needs no right.
-            is_backdated = not is_open or first_value_day(lost) < calendar.day_of(since)
-            batch = replace(batch, is_repeat=is_open, is_dated=batch.is_dated and is_backdated)
+            is_backdated = any(day < calendar.day_of(earliest) for day in days)
+            batch = replace(batch, is_repeat=bool(open_times), is_dated=is_backdated)
             if self._creates.try_refuse_without_right(call, batch):
                 return
-        keeps_days = is_open or may_backdate(call.caller, self._ledger.access)
-        replay = replay_of(lost, call.caller.recorded_name, calendar, since=since, keeps_days=keeps_days)
+        by = call.caller.recorded_name
+        replay = replay_of(lost, by, calendar, earliest=earliest, may_force=may_force(call.caller, access))
         reads_rows = batch is not None and batch.is_transfers
         self._group_commit.submit(call, replace(replay, ordinary_form=batch), prefix=prefix if reads_rows else "")
 

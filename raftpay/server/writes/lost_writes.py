@@ -1,7 +1,7 @@
 """Turns a sender's own lost requests into a replay, so that they come back by the same rules as in `raftpay reconcile`.
 
 The sender gains no right by that. Its requests pass the same checks as new ones, and are made in its own name. It may
-only claim an earlier time for them, which cannot be before the loss began.
+only claim an earlier time for them.
 """
 
 from collections.abc import Sequence
@@ -10,14 +10,14 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftpay.errors import ProtocolError
-from raftpay.model import TIME_MAX, CreateAccounts, CreateTransferResult, Transaction, Transfer
+from raftpay.model import CreateAccounts, CreateTransferResult, Transaction, Transfer
 from raftpay.model.batch_codec import encode_items
-from raftpay.model.days import DAY_MAX, Calendar, day_number
-from raftpay.model.flags import IMPORTED, LINKED, OPENED_IMPORTED
+from raftpay.model.days import Calendar, day_number
+from raftpay.model.flags import BALANCING, IMPORTED, LINKED, OPENED_IMPORTED
 from raftpay.model.freezes import FREEZE_ACTIONS
 from raftpay.model.lost_requests import as_replayed, step_of
 from raftpay.model.protocol import LostRequests, Operation, Operations
-from raftpay.model.types import ExpireHold, ReplaySteps, SpendId, Step
+from raftpay.model.types import ExpireHold, SenderReplay, SpendId, Step
 from raftpay.server.writes.ledger_actions import check_operate, freeze_event
 from raftpay.server.writes.requests import BATCH_CHECKS, CheckedRequest, check_replay
 
@@ -46,8 +46,6 @@ def ordinary_form(lost: LostRequests) -> tuple[Operation[Any, Any], CheckedReque
     has_special_account = any(account.flags & (OPENED_IMPORTED | LINKED) for account in lost.accounts)
     if has_special_account or any(leg.flags & IMPORTED for leg in _legs(lost)):
         raise ProtocolError("found an import or a linked account, which only `raftpay reconcile` can bring back")
-    if not all(transaction.legs for transaction in lost.transactions):
-        raise ProtocolError("transactions: found one without legs. A lost reversal lists the legs that it had")
     if lost.accounts:
         return _check(Operations.create_accounts, lost.accounts)
     if lost.transactions:
@@ -66,23 +64,29 @@ def _legs(lost: LostRequests) -> list[Transfer]:
     return [*lost.transfers, *(leg for transaction in lost.transactions for leg in transaction.legs)]
 
 
-def first_value_day(lost: LostRequests) -> int:
-    """Return the number of the earliest day that the requests name as a value date."""
-    return min((day_number(leg.value_date) for leg in _legs(lost) if leg.value_date), default=DAY_MAX)
+def value_days(lost: LostRequests) -> list[int]:
+    """Return the numbers of the days that the requests name as value dates."""
+    return [day_number(leg.value_date) for leg in _legs(lost) if leg.value_date]
 
 
-def replay_of(lost: LostRequests, by: str, calendar: Calendar, *, since: int, keeps_days: bool) -> CheckedRequest:
-    """Return the replay of requests that `ordinary_form` has accepted. `since` is when the earliest loss began."""
-    times = [max(time, since + 1) for time in lost.times]
+def without_balancing(lost: LostRequests) -> LostRequests:
+    """A replay undoes a balancing transfer that falls short, so a limited caller could test a stranger's balance."""
+
+    def fixed(transfers: Sequence[Transfer]) -> list[Transfer]:
+        return [replace(transfer, flags=transfer.flags & ~BALANCING) for transfer in transfers]
+
+    transactions = [replace(transaction, legs=fixed(transaction.legs)) for transaction in lost.transactions]
+    return replace(lost, transfers=fixed(lost.transfers), transactions=transactions)
+
+
+def replay_of(lost: LostRequests, by: str, calendar: Calendar, *, earliest: int, may_force: bool) -> CheckedRequest:
+    """Return the replay of requests that `ordinary_form` has accepted. No payment counts from before `earliest`."""
     payments: Sequence[list[Transfer] | Transaction] = [[transfer] for transfer in lost.transfers] or lost.transactions
     steps = [
-        *(step_of(payment, by, time, calendar) for payment, time in zip(payments, times, strict=False)),
-        *(Step(freeze_event(freeze, by), time) for freeze, time in zip(lost.freezes, times, strict=False)),
+        *(step_of(one, by, max(time, earliest), calendar) for one, time in zip(payments, lost.times, strict=False)),
+        *(Step(freeze_event(freeze, by), time) for freeze, time in zip(lost.freezes, lost.times, strict=False)),
         *(Step(CreateAccounts([account], by)) for account in lost.accounts),
         *(Step(ExpireHold(set_by, hold_id, by)) for set_by, hold_id in lost.expiries),
         *(Step(SpendId(id_, CreateTransferResult.ID_ALREADY_FAILED, 0, by)) for id_ in lost.given_up),
     ]
-    if not keeps_days:
-        steps = [replace(step, day=0) for step in steps]
-    # Each of these steps has an id, or changes nothing a second time. So no other replay can outdate them.
-    return check_replay(ReplaySteps(steps, TIME_MAX, by))
+    return check_replay(SenderReplay(steps, 0, by, may_force))

@@ -270,7 +270,8 @@ class LossStory:
             try:
                 app(resolve(give_up=[*mistakes, *names]))
             except OutboxError as error:
-                assert "matches no entry" in str(error)
+                if "matches no entry" not in str(error):
+                    raise
                 app(resolve(give_up=names))
         elif doubted := re.search(r"depended on a mistake: (\S+)", pause):
             (entry,) = [entry for entry in app(app.outbox.missing()) if entry.request_id == doubted[1]]

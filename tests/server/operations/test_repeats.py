@@ -4,12 +4,14 @@ from datetime import date
 
 import pytest
 from msgspec import convert, to_builtins
+from msgspec.structs import replace
 
 from raftpay.model import (
     TIME_MAX,
     Access,
     Account,
     AccountFlag,
+    CreateTransactions,
     CreateTransferResult,
     CreateTransfers,
     OperatorAction,
@@ -19,6 +21,7 @@ from raftpay.model import (
 )
 from raftpay.model.protocol import LostRequests, OperateRequest
 from raftpay.model.protocol.recovery import Turn
+from raftpay.model.types import Step
 from raftpay.server.operations.repeat_turns import GATHER_S, SILENCE_S
 from tests.harness.lone_node import OLD, OWN
 from tests.harness.tables import table
@@ -44,7 +47,7 @@ def shop(service):
 def repeat(service, by, **requests):
     (items,) = requests.values()
     lost = LostRequests([service.node.ledger.time - 1] * len(items), **requests)
-    return service.ask("repeat_lost", *to_builtins(lost, builtin_types=[date]), by=by)
+    return service.ask("repeat_lost", *to_builtins(lost), by=by)
 
 
 def result_of(call):
@@ -64,7 +67,7 @@ def result_of(call):
             "forbidden",
         ),
         "an import": ({"transfers": [Transfer("t", "shop:till", "ann", 5, flags=TransferFlag.IMPORTED)]}, "invalid"),
-        "a reversal without legs": ({"transactions": [Transaction("t", reverses="s")]}, "invalid: without legs"),
+        "a day in the future": ({"transfers": [replace(PAYOUT, value_date=date(2200, 1, 1))]}, "invalid: future"),
         "an unfreeze": ({"freezes": [UNFREEZE]}, "forbidden: controller"),
         "an id of `raftpay pay`": ({"given_up": ["a" * 32 + ":1:1"]}, "forbidden"),
     },
@@ -131,6 +134,63 @@ def test_a_frozen_payer_gets_no_money_out_by_an_expired_hold(service, shop):
     capture = Transfer("bill", "shop:till", "ann", 5, flags=TransferFlag.POST_PENDING, target_id="hold")
 
     assert result_of(repeat(service, shop, transfers=[capture])) == "debit_account_frozen"
+
+
+@pytest.mark.parametrize("may_force", [False, True])
+def test_an_expired_hold_takes_only_a_caller_who_may_force_through_a_freeze(service, may_force):
+    payer = service.grant(Access("platform", "payer +force" if may_force else "payer"))
+    service.node.apply(CreateTransfers([Transfer.hold("hold", "ann", "bank", 1, timeout_s=1)], "platform"))
+    service.ask("operate", OperatorAction.FREEZE, "ann", 0, "debits").assert_is("ok")
+    service.node.run_s(2)
+    capture = Transfer("bill", "ann", "bank", 900, flags=TransferFlag.POST_PENDING, target_id="hold")
+
+    assert result_of(repeat(service, payer, transfers=[capture])) == (
+        "created" if may_force else "debit_account_frozen"
+    )
+
+
+@table(
+    "legs, result",
+    {
+        "its own legs": ([Transfer.refund("", "order/0", 50)], "created"),
+        "no legs": ([], "created"),
+        "a part": ([Transfer.refund("", "order/0", 1)], "exists_with_different_legs"),
+        "another payment": ([Transfer("", "shop:till", "ann", 1)], "exists_with_different_legs"),
+    },
+)
+def test_a_repeated_reversal_undoes_its_whole_transaction(service, shop, legs, result):
+    """Otherwise a payee could take the id of a refund, and the real one would then seem to exist."""
+    service.node.apply(CreateTransactions([Transaction("order", [Transfer("", "ann", "shop:till", 50)])]))
+
+    assert result_of(repeat(service, shop, transactions=[Transaction("undo", legs, reverses="order")])) == result
+
+    assert service.node.ledger.lookup_accounts(["ann"])[0].balance == (0 if result == "created" else -50)
+
+
+@pytest.mark.parametrize("debt", [1, 10**10])
+def test_a_balancing_repeat_tells_a_limited_payer_nothing_about_a_strangers_debt(service, shop, debt):
+    service.node.apply(CreateTransfers([Transfer("lent", "loan", "bank", debt)]))
+    probe = Transfer("probe", "shop:till", "loan", 10**12, flags=TransferFlag.BALANCING_DEBIT)
+
+    assert result_of(repeat(service, shop, transfers=[probe])) == "exceeds_credits"
+
+
+def test_an_unfreeze_cannot_hide_behind_the_time_of_another_audit_event(service):
+    frozen_at = service.ask("operate", OperatorAction.FREEZE, "shop:till").reply[0]
+    other_at = service.ask("operate", OperatorAction.FREEZE, "ann").reply[0]
+    assert other_at > frozen_at
+
+    service.ask("repeat_lost", *to_builtins(LostRequests([other_at], freezes=[UNFREEZE]))).assert_is("ok")
+
+    assert service.node.ledger.lookup_accounts(["shop:till"])[0].status == "frozen"
+
+
+def test_a_senders_repeat_does_not_outdate_the_operators_plan(service, shop):
+    planned_at = service.node.ledger.time
+    repeat(service, shop, transfers=[PAYOUT]).assert_is("ok")
+    step = Step(CreateTransfers([Transfer("lost", "ann", "bank", 1)], "app"))
+
+    assert result_of(service.ask("replay", to_builtins([step]), planned_at, by=ROOT)) == "created"
 
 
 @table("maker, status", {"its own": ("shop", "expired"), "the platform's": ("root", "pending")})

@@ -18,8 +18,15 @@ obeys the usual rules of its request, with these exceptions:
 8. A value date in a period that has since been closed is dropped, so the transfer counts today. Since version 6, a
    reversal also loses its value date if its target now counts on a later day, and so do the other legs of its
    transaction.
-9. A replay that a limited caller has sent gives it no more than its own requests could. Its results are masked as
-   usual, and rule 3 turns a post into a plain transfer only out of an account that the caller may debit.
+
+A *sender's replay* has only its caller's own requests, and nothing shows that they were ever made. Rule 6 does not apply
+to it, and it must give the caller no more than new requests could:
+
+9. Its results are masked as usual. Rule 3 turns a post into a plain transfer only out of an account that the caller may
+   debit, and that passes a freeze only if the caller may force.
+10. The legs of a reversal must be those that undo its transaction.
+11. A freeze or an unfreeze is skipped if the audit log has an event of its time, because it could not be recorded there.
+    That is also how one that was made without its id is recognised.
 """
 
 from collections.abc import Sequence
@@ -74,6 +81,7 @@ from raftpay.model.types import (
     FreezeAccount,
     Operate,
     ReplaySteps,
+    SenderReplay,
     SetSetting,
     SpendId,
     Step,
@@ -103,9 +111,10 @@ def replay(tables: LedgerTables, request: ReplaySteps, time: int, version: int) 
     """
     results = [int(CREATED)] * request.weight
     last_replay_at = int(tables.settings.values.get(_LAST_REPLAY_SETTING, b"0"))
-    if last_replay_at > request.planned_at:
+    sender = request if isinstance(request, SenderReplay) else None
+    if sender is None and last_replay_at > request.planned_at:
         return [STALE] * len(results)
-    replayer = _Replayer(tables, version, is_limited=bool(permissions.prefix_of(request.by, tables.access)))
+    replayer = _Replayer(tables, version, sender)
     applied_count = 0
     for step in request.steps:
         result = replayer.apply(step, time + applied_count)
@@ -114,7 +123,8 @@ def replay(tables: LedgerTables, request: ReplaySteps, time: int, version: int) 
             break
         applied_count += step.weight
     if applied_count:
-        tables.settings.put(_LAST_REPLAY_SETTING, b"%d" % time)
+        if sender is None:
+            tables.settings.put(_LAST_REPLAY_SETTING, b"%d" % time)
         tables.begin_request(request.by)
         summary = AuditEvent(by=request.by, what=f"reconcile {applied_count} events")
         _record_audit_event_once(tables, summary, time, version)
@@ -183,10 +193,11 @@ def _is_replayable(change: SetSetting) -> bool:
 class _Replayer:
     """Applies the steps of one replay, using variants of the usual rules for accounts, transfers and transactions."""
 
-    def __init__(self, tables: LedgerTables, version: int, *, is_limited: bool) -> None:
+    def __init__(self, tables: LedgerTables, version: int, sender: SenderReplay | None) -> None:
         self._tables = tables
+        self._sender = sender
         self._accounts = _AccountReplayer(tables)
-        self._transfers = _TransferReplayer(tables, is_limited=is_limited)
+        self._transfers = _TransferReplayer(tables, sender)
         self._transfers.version = version
         self._reader = TransferReader(tables)
         self._transactions = _TransactionReplayer(tables, self._transfers)
@@ -266,7 +277,11 @@ class _Replayer:
                 return _create_chain(self._transfers, self._reader, DecodedCommand(request), time)
             case CreateTransactions():
                 (item,) = request.items
-                self._reader.begin(DecodedCommand(request))
+                if self._sender and item.reverses:
+                    if (result := self._transactions.check_reversal(item)) is not CREATED:
+                        return result
+                    item = replace(item, legs=item.legs or self._transactions.undoing_legs(item.reverses))
+                self._reader.begin(DecodedCommand(CreateTransactions([item])))
                 legs = map(self._reader.at, range(len(item.legs)))
                 if any(self._transfers.is_reversal_losing_its_date(leg, time) for leg in legs):
                     # All legs must count on the same day, so they all count today (rule 8).
@@ -281,6 +296,8 @@ class _Replayer:
                 # The step has the account's complete metadata, so remove every other key by setting it to None.
                 metadata = dict.fromkeys(current) | request.metadata
                 return update_account(tables, replace(request, metadata=metadata), step.time)
+            case AuditEvent() if self._sender and tables.transfers.find(audit_id(step.time)) is not None:
+                pass  # Rule 11.
             case AuditEvent(change=ChangeFreeze() as change):
                 result = change_freeze(tables, change, step.time)
                 if result is OperatorResult.DONE:
@@ -334,9 +351,9 @@ class _TransferReplayer(TransferCreator):
     `original_day` is the day on which the transfers were originally booked, or _NO_DAY if they are to count today.
     """
 
-    def __init__(self, tables: LedgerTables, *, is_limited: bool) -> None:
+    def __init__(self, tables: LedgerTables, sender: SenderReplay | None) -> None:
         super().__init__(tables)
-        self._is_limited = is_limited
+        self._sender = sender
         self.original_day = _NO_DAY
         # A replayed refund has an explicit amount even if its sender used TAKE_REST. Marking it as partial would make
         # the sender's retry with TAKE_REST fail to match it.
@@ -405,7 +422,7 @@ class _TransferReplayer(TransferCreator):
 
     def _mask_result(self, item: Item, result: CreateTransferResult) -> CreateTransferResult:
         """Return the true result, if the replay reports to the operator and not to the original caller."""
-        return super()._mask_result(item, result) if self._is_limited else result
+        return super()._mask_result(item, result) if self._sender else result
 
     def _may_replace(self, item: Item, hold: Row) -> bool:
         """Return whether a limited caller may have this item stored without its expired hold (rule 9)."""
@@ -420,12 +437,12 @@ class _TransferReplayer(TransferCreator):
         hold = self._find_target(item)
         assert hold is not None, "it has expired"
         is_post = item.flags & POST
-        if self._is_limited and not self._may_replace(item, hold):
+        if self._sender and self._tables.prefix and not self._may_replace(item, hold):
             return CreateTransferResult.PENDING_TRANSFER_EXPIRED
         item.flags &= ~(POST | VOID | KEEP_REST | ADJUST)
         item.target_id, item.timeout_s = "", 0
         if is_post:
-            self.stands_for_post = True
+            self.stands_for_post = self._sender is None or self._sender.may_force
             result = super().create(item, time)
             self.stands_for_post = False
             return result
@@ -437,6 +454,29 @@ class _TransferReplayer(TransferCreator):
 
 
 class _TransactionReplayer(TransactionCreator):
+    def undoing_legs(self, transaction_id: str) -> list[Transfer]:
+        return self._undoing_legs(self._rows_of(transaction_id))
+
+    def check_reversal(self, reversal: Transaction) -> CreateTransferResult:
+        """Check rule 10. A reversal may list no legs, and may also void a hold that has expired since."""
+        if self._tables.transfers.find(reversal.id) is not None:
+            return CreateTransferResult.EXISTS
+        rows = {row.id: row for row in self._rows_of(reversal.reverses)}
+        if not rows:
+            return CreateTransferResult.REVERSED_TRANSACTION_NOT_FOUND
+        needed = {leg.target_id for leg in self.undoing_legs(reversal.reverses)}
+        if not reversal.legs:
+            return CREATED if needed else CreateTransferResult.REVERSED_TRANSFER_NOT_POSTED
+
+        def undoes_its_target(leg: Transfer) -> bool:
+            row = rows.get(leg.target_id)
+            if row is None or row.flags & PENDING:
+                return row is not None and bool(leg.flags & VOID)
+            return bool(leg.flags & REVERSAL) and leg.amount == row.amount
+
+        is_whole = needed <= {leg.target_id for leg in reversal.legs} and all(map(undoes_its_target, reversal.legs))
+        return CREATED if is_whole else CreateTransferResult.EXISTS_WITH_DIFFERENT_LEGS
+
     def create_again(self, transaction: Transaction, legs: TransferReader, time: int) -> int:
         """Apply a lost transaction again, and return its result number.
 

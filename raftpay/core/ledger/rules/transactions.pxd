@@ -32,11 +32,11 @@ cdef class TransactionCreator:
     cpdef int _add_note(self, TransactionItem item, Index first_row, str metadata) except -1
     cdef _undo(self, TransactionItem item, Number time)
     @cython.locals(newest_row=Row)
-    cdef list _undoing_legs(self, list rows)
+    cpdef list _undoing_legs(self, list rows)
     @cython.locals(newest_row=Row)
     cdef bint _is_partly_captured(self, list rows) except -1
     cdef list _holds_of(self, list rows)
-    cdef list _rows_of(self, str transaction_id)
+    cpdef list _rows_of(self, str transaction_id)
     cdef _compare(self, TransactionItem item, TransferReader legs, Row note)
     cdef _compare_legs(self, TransactionItem item, TransferReader legs, Row note)
 

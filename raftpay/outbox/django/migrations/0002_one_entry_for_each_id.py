@@ -33,6 +33,7 @@ class Migration(migrations.Migration):
             ],
             options={"db_table": "raftpay_position"},
         ),
+        migrations.AddField(model_name="staterow", name="balances_error", field=models.TextField(null=True)),
         migrations.AddField(model_name="entry", name="amount", field=models.BigIntegerField(null=True)),
         migrations.CreateModel(
             name="SubscriptionRow",
