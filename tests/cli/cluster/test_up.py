@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from raftpay import Account, Client, ClientError
 from raftpay.errors import ConfigError
 from raftpay.local.cluster import NEW_NAME, LocalCluster
 from raftpay_cli.exits import ExitCode
@@ -255,6 +256,32 @@ def test_a_cluster_keeps_its_size() -> None:
 
     assert refused.returncode == ExitCode.USAGE
     assert "has 3 nodes, not 5" in refused.stderr
+
+
+def test_with_tls_commands_and_programs_work_as_before_and_a_token_limits_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    token = "raftpay-data/tls/audit.token"
+    with run_up("--tls", "--nodes", "1") as up:
+        up.wait_ready()
+        created = raftpay("account", "create", "ann", "EUR")
+        raftpay("access", "add", "audit", "--role", "reader", "--output", token)
+        with Client.from_env() as operator:
+            assert operator.create_account(Account("ben", "EUR"))
+        monkeypatch.setenv("RAFTPAY_CERTIFICATE", token)
+        with Client.from_env() as reader:
+            assert None not in reader.lookup_accounts(["ann", "ben"])
+            with pytest.raises(ClientError, match="requires the role payer"):
+                reader.create_account(Account("cy", "EUR"))
+
+    assert created.returncode == ExitCode.OK
+
+
+def test_tls_is_refused_for_a_cluster_that_was_made_without_it() -> None:
+    prepare()
+
+    refused = raftpay("up", "--tls")
+
+    assert refused.returncode == ExitCode.USAGE
+    assert "has no TLS" in refused.stderr
 
 
 def test_a_node_run_by_hand_ends_with_0_when_told_to_stop() -> None:
