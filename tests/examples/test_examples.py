@@ -70,10 +70,10 @@ def test_the_month_ends_with_a_balance_sheet_that_the_export_gives_too(empty):
         run(sys.executable, EXAMPLES / "month.py", url, cwd=folder, no_proxy="*")
 
 
-def test_the_marketplace_sells_refunds_and_hears_of_both(up):
+def test_the_webhook_example_sells_refunds_and_hears_of_both(up):
     folder, url = up
 
-    assert run(sys.executable, EXAMPLES / "marketplace.py", url, cwd=folder, no_proxy="*") == [
+    assert run(sys.executable, EXAMPLES / "webhooks.py", url, cwd=folder, no_proxy="*") == [
         "after the sale: seller 4500, fees 500",
         "after the refund: seller 0, fees 0",
         "transfers of the order: 5",
@@ -83,9 +83,9 @@ def test_the_marketplace_sells_refunds_and_hears_of_both(up):
     ]
 
 
-def test_the_marketplace_drops_repeats_and_undoes_what_was_lost(monkeypatch):
-    monkeypatch.setattr(sys, "argv", ["marketplace.py", "http://127.0.0.1:1"])
-    example = runpy.run_path(str(EXAMPLES / "marketplace.py"))
+def test_the_webhook_example_drops_repeats_and_undoes_what_was_lost(monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["webhooks.py", "http://127.0.0.1:1"])
+    example = runpy.run_path(str(EXAMPLES / "webhooks.py"))
     safe, lost, rewound, new = ("a-1", 1, "safe"), ("a-2", 2, "lost"), ("b-1", 1, "ledger.rewound"), ("b-2", 2, "new")
 
     for event in (safe, lost, lost, rewound, safe, new, rewound, new):

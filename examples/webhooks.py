@@ -1,7 +1,7 @@
-"""A small marketplace over HTTP: it takes an order, holds the price, captures it with a fee, refunds, and hears of it.
+"""A sale over HTTP: it holds the price, captures it with a fee, refunds it, and hears of each step by a webhook.
 
     raftpay up --detach
-    python examples/marketplace.py $(cat raftpay-data/gateway.url)
+    python examples/webhooks.py $(cat raftpay-data/gateway.url)
 
 It runs `raftpay relay` for its webhook, and needs the package standardwebhooks. Every id follows from the order's
 number, so that any step can be repeated after a crash.
