@@ -63,11 +63,17 @@ def _legs(name, legs):
     return [(f"{name}/{place}", leg) for place, leg in enumerate(legs)]
 
 
+def _check_same(found, expected, absent=None):
+    pairs = {name: (found.get(name, absent), expected.get(name, absent)) for name in found | expected}
+    wrong = {name: pair for name, pair in pairs.items() if pair[0] != pair[1]}
+    assert not wrong, f"found and expected: {wrong}"
+
+
 def audit(client, db, log, bank_folder):
     """Fail unless everything agrees. Return how many transfers of each kind the ledger has."""
     transfers = [transfer for transfer in client.iter_transfers(TransferQuery()) if transfer.currency == "EUR"]
     ledger = {row.id: (row.debit_account, row.credit_account, row.amount) for row in transfers}
-    assert ledger == dict([*_cards(log, db), *_payouts(log, db, bank_folder), *_sales(db), *_invoices(db)])
+    _check_same(ledger, dict([*_cards(log, db), *_payouts(log, db, bank_folder), *_sales(db), *_invoices(db)]))
 
     for line in log:
         _, kind, name, *_ = line.get("told", "//").split("/")
@@ -77,9 +83,10 @@ def audit(client, db, log, bank_folder):
     balances = Counter()
     for debit, credit, amount in ledger.values():
         balances.update({debit: -amount, credit: amount})
-    assert Counter(dict(db.execute("SELECT id, balance FROM raftpay_balance").fetchall())) == balances
+    _check_same(dict(db.execute("SELECT id, balance FROM raftpay_balance").fetchall()), balances, absent=0)
     held = f"""SELECT 'escrow:' || seller_id, sum(seller_part + fee_part + vat_part) FROM shop_order {DONE}
         JOIN shop_shipment ON order_id = entry_id WHERE id NOT IN (SELECT shipment_id FROM shop_release) GROUP BY 1"""
-    in_escrow = Counter({account: cents for account, cents in balances.items() if account.startswith("escrow:")})
-    assert (Counter(dict(db.execute(held).fetchall())), balances[TRANSIT]) == (in_escrow, 0)
+    in_escrow = {account: cents for account, cents in balances.items() if account.startswith("escrow:")}
+    _check_same(in_escrow, dict(db.execute(held).fetchall()), absent=0)
+    assert balances[TRANSIT] == 0, "a payout has not reached the bank"
     return Counter(name.partition(":")[0] for name in ledger)
