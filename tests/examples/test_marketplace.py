@@ -132,7 +132,8 @@ def test_the_migration_has_all_models(tmp_path):
 
 @pytest.mark.long
 def test_the_commands_of_its_readme_work_on_sqlite(tmp_path):
-    folder = shutil.copytree(MARKETPLACE, tmp_path / "marketplace")
+    leftovers = shutil.ignore_patterns("bank", "market.sqlite3", "raftpay-data")
+    folder = shutil.copytree(MARKETPLACE, tmp_path / "marketplace", ignore=leftovers)
     script = 'trap "set +e; kill \\$(jobs -p); raftpay down" EXIT\n' + block(
         "marketplace", ("8000", str(free_ports(1)[0]))
     )
