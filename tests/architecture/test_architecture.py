@@ -132,8 +132,8 @@ IMPURE_MODULES = {
 }
 
 # Both classes of each name are public, for example in the Python client and in the OpenAPI document. Django
-# demands the name Migration.
-PUBLIC_TWICE = {"StatementLine", "Outbox", "Migration"}
+# demands the name Migration. The outbox's model Entry is the word that its users know, and the log's is Raft's.
+PUBLIC_TWICE = {"StatementLine", "Outbox", "Migration", "Entry"}
 FUNCTION_LINES_MAX = 70
 POSITIONAL_PARAMETERS_MAX = 5
 FORBIDDEN_FILE_NAMES = {"utils.py", "helpers.py", "common.py", "base.py"}

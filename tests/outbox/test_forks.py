@@ -1,4 +1,4 @@
-"""Processes that inherit an outbox. tests/examples/test_shop_gunicorn.py runs one under gunicorn."""
+"""Processes that inherit an outbox. tests/examples/test_marketplace.py forks a whole application."""
 
 import os
 import signal

@@ -19,14 +19,14 @@ obeys the usual rules of its request, with these exceptions:
    reversal also loses its value date if its target now counts on a later day, and so do the other legs of its
    transaction.
 
-A *sender's replay* has only its caller's own requests, and nothing shows that they were ever made. Rule 6 does not apply
-to it, and it must give the caller no more than new requests could:
+A *sender's replay* has only its caller's own requests, and nothing shows that they were ever made. Rule 6 does not
+apply to it, and it must give the caller no more than new requests could:
 
 9. Its results are masked as usual. Rule 3 turns a post into a plain transfer only out of an account that the caller may
    debit, and that passes a freeze only if the caller may force.
 10. The legs of a reversal must be those that undo its transaction.
-11. A freeze or an unfreeze is skipped if the audit log has an event of its time, because it could not be recorded there.
-    That is also how one that was made without its id is recognised.
+11. A freeze or an unfreeze is skipped if the audit log has an event of its time, because it could not be recorded
+    there. That is also how one that was made without its id is recognised.
 """
 
 from collections.abc import Sequence

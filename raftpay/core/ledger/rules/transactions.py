@@ -233,7 +233,10 @@ class TransactionCreator:
         if note is None or note.flags != NOTE:
             return []
         rows = transfers.legs_of(note)
-        return rows if any(permissions.is_visible(self._tables, row.debit, row.credit) for row in rows) else []
+        for row in rows:
+            if permissions.is_visible(self._tables, row.debit, row.credit):
+                return rows
+        return []
 
     # Comparing a retry with the stored transaction.
 
