@@ -190,6 +190,7 @@ def compare_billing(database: Database, cluster: LocalCluster, nodes: list[int],
     for _ in range(options.rounds):
         alone_s, outbox_s = turn(None, options.billing), turn(cluster.addresses, options.billing)
         print(f"The processor's seconds: postgres {alone_s:.1f}, outbox {outbox_s:.1f}, ratio {outbox_s / alone_s:.1f}")
+        database.sql("VACUUM")  # Real runs are far enough apart for autovacuum.
     engine = create_engine(database.url(), poolclass=NullPool)
     with engine.connect() as connection:
         sizes = "SELECT sum(pg_total_relation_size(oid)) FROM pg_class WHERE relname ^@ 'raftpay_' AND relkind = 'r'"

@@ -113,7 +113,8 @@ class Sender[Tx]:
 
     async def read(self, tx: Tx, wanted: Sequence[tuple[int, str]]) -> ReadRows:
         """Read the rows with these numbers, and the first waiting row of each of these keys."""
-        rows = await self._store.execute(tx, statements.READ, rows=wanted)
+        columns = await self._store.execute(tx, statements.READ, rows=wanted)
+        rows, do_several_wait = [row[:-1] for row in columns], any(row[-1] for row in columns)
         entries = {row[0]: OutboxEntry(*row[:-5]) for row in rows}
         heads: dict[str, OutboxEntry] = {}
         for entry in entries.values():
@@ -128,7 +129,7 @@ class Sender[Tx]:
             lineage=lineage,
             traceparents={row[0]: row[-4] for row in rows},
             unnamed={row[0] for row in rows if row[-5]},
-            blockers=await find_blockers(self._store, tx, heads.values()),
+            blockers=await find_blockers(self._store, tx, heads.values()) if do_several_wait else {},
         )
 
     async def process(

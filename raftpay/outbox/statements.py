@@ -139,11 +139,14 @@ NAME: Final = f"""UPDATE raftpay_outbox SET name = v.value ->> 1, handler = v.va
 
 ONE: Final = f"SELECT {ENTRY} FROM raftpay_outbox WHERE number = :number"
 # Takes pairs of a number and a key. Returns those rows, and the first waiting row of each key. Each comes with the
-# state of the entry that it needs, and with the ledger to send it to, unless nothing may be sent.
+# state of the entry that it needs, and with the ledger to send it to, unless nothing may be sent. The last column says
+# whether several rows wait at all, because a row that waits alone can have no blocker.
 READ: Final = f"""SELECT {ENTRY}, {IS_UNNAMED}, traceparent,
         CASE WHEN needs IS NULL THEN 'done'
             ELSE (SELECT n.state FROM raftpay_outbox n WHERE n.number = r.needs AND n.number < r.number) END,
-        s.ledger_id, s.lineage
+        s.ledger_id, s.lineage,
+        EXISTS (SELECT 1 FROM (SELECT 1 FROM raftpay_outbox WHERE answered_at IS NULL
+            ORDER BY key, number LIMIT 1 OFFSET 1) second)
     FROM raftpay_outbox r LEFT JOIN raftpay_state s ON s.pause = '' AND s.version = {VERSION}
     WHERE number {_AMONG}SELECT {_NUMBER} FROM {_ROWS} v UNION ALL SELECT ({_FIRST_OF_KEY}) FROM {_ROWS} v))
     ORDER BY number"""
