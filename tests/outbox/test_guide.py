@@ -133,7 +133,7 @@ def test_a_django_project_pays_and_hears_of_an_expiry(folder):
     (folder / "shop/models.py").write_text(block("outbox-django-models") + BOOKING)
     (folder / "shop/views.py").write_text(block("outbox-django"))
     needs = "".join(f"    {line}\n" for line in block("outbox-needs").splitlines())
-    blocks = {name: block(f"outbox-{name}") for name in ("sums", "handler", "events")}
+    blocks = {"sums": block("outbox-sums"), "handler": block("outbox-handler"), "events": block("outbox-events")}
     (folder / "story.py").write_text(DJANGO_STORY.format(**blocks, needs=needs))
 
     shell("python manage.py makemigrations\npython manage.py migrate", folder)

@@ -13,7 +13,7 @@ def test_the_end_of_a_log_is_shown_only_if_the_leader_knows_it(connected, match_
 
     (table,) = _tables(MemberList(1, "n1", [member]))
 
-    assert list(map(str, table.columns[-1].cells)) == [shown]
+    assert [str(row[-1]) for row in table.cells] == [shown]
 
 
 PORTS = [(7100 + number, 7200 + number) for number in range(1, 6)]

@@ -211,7 +211,9 @@ class LossStory:
         if not payments:
             return []
         id_ = self.dice.choice(payments)
-        return self.dice.choice(([id_], [id_], [f"{id_[:3]}*"], ["cho"], []))
+        # The prefix "lat" would also give up the new payments that wait, whose order the story compares.
+        prefix = id_ if id_.startswith("late") else f"{id_[:3]}*"
+        return self.dice.choice(([id_], [id_], [prefix], ["cho"], []))
 
     def reconcile(self, old, new, mistakes):
         """Run `raftpay reconcile --apply` until it has nothing left. A coin decides what it leaves to the operator."""

@@ -382,10 +382,10 @@ def recover(tmp_path, plan, **options):
 @table(
     "logs, backup, without, reach, last, shared, others",
     {
-        "the disks have all": (["1111|", "111|"], "111", None, COVERED, 4, 4, 0),
+        "the disks have all": (["1111|", "111|"], "111", None, COVERED, 4, 0, 0),
         "the backup has more": (["111|", "111|"], "11111", None, SOURCE, 5, 5, 1),
         "the backup has another log": (["111222|"], "1111", None, SOURCE, 4, 3, 1),
-        "the backup has more, but a gap": (["111|"], "111111", 5, FURTHER, 3, 3, 0),
+        "the backup has more, but a gap": (["111|"], "111111", 5, FURTHER, 3, 0, 0),
         "the longest side": (["1112|", "11113|", "111144|"], "111", None, COVERED, 6, 3, 2),
         "the side that has the backup": (["1112|", "11133|"], "1112", None, COVERED, 4, 3, 1),
     },
@@ -393,7 +393,10 @@ def recover(tmp_path, plan, **options):
 def test_after_a_rollback_the_ledger_has_all_of_the_backup_and_readers_rewind_to_what_all_copies_share(
     tmp_path, logs, backup, without, reach, last, shared, others
 ):
-    """The new ledger ends with entry `last`, all copies agree up to `shared`, and `others` counts the unused sides."""
+    """The new ledger ends with entry `last`, all copies agree up to `shared`, and `others` counts the unused sides.
+
+    Without another side or a usable backup that goes further, nothing shows when the loss began, and `shared` is 0.
+    """
     plan, _ = plan_rollback(tmp_path, logs, backup, without)
 
     epoch = recover(tmp_path, plan)
@@ -403,7 +406,7 @@ def test_after_a_rollback_the_ledger_has_all_of_the_backup_and_readers_rewind_to
     assert epoch.index == last
     assert sum(epoch.fork) == shared
     assert len(plan.others) == others
-    assert time_of(shared) - 1 <= epoch.time <= time_of(shared)
+    assert epoch.time in ((time_of(shared) - 1, time_of(shared)) if shared else (0,))
     assert read_restore_point(RealDisk(tmp_path / "new/n1")) == "--rolled-back"
 
 

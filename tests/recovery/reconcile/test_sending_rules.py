@@ -8,7 +8,7 @@ import pytest
 from raftpay.core.ledger.rules.replays import AHEAD, STALE
 from raftpay.errors import OutcomeUnknown
 from raftpay.model import CreateTransferResult as Result
-from raftpay.model import CreateTransfers, Transfer
+from raftpay.model import CreateTransfers, Transfer, TransferFlag
 from raftpay.model.types import Step
 from raftpay.payment_files.register import register_record
 from raftpay.recovery.reconcile import replay
@@ -146,10 +146,12 @@ def test_a_remembered_skip_is_overridden_only_by_its_own_name_or_a_full_id(inclu
     assert options.was_skipped(["t12"]) == is_skipped
 
 
-def lost(words, fate=TransferFate.LOST, why=""):
+def lost(words, fate=TransferFate.LOST, why="", flags=0):
     """The words are the id of a transfer, its payer and its payee."""
     id_, debit, credit = words.split()
-    then = SimpleNamespace(id=id_, debit_account=debit, credit_account=credit, flags=0, target_id="", transaction_id="")
+    then = SimpleNamespace(
+        id=id_, debit_account=debit, credit_account=credit, flags=flags, target_id="", transaction_id=""
+    )
     return TransferFinding(fate, then, why=why)
 
 
@@ -189,6 +191,6 @@ def test_what_moved_no_money_holds_up_its_payee_only_if_it_is_a_mistake(released
     mistakes = MistakeFilter(["bad*"])
     mistakes.revise(lost("bad1 firm ann"))
 
-    mistakes.revise(lost(released, TransferFate.NOTHING))
+    mistakes.revise(lost(released, TransferFate.NOTHING, flags=TransferFlag.PENDING))
 
     assert mistakes.revise(lost("further ben eve")).fate is fate
