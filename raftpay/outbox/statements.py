@@ -283,8 +283,10 @@ BEGIN_COMPARISON: Final = """UPDATE raftpay_state SET compared_lineage = :lineag
 # From here on, a stalled sender cannot record an answer of the old ledger, which the comparison would not see.
 FENCE: Final = "UPDATE raftpay_outbox SET lineage = :lineage WHERE answered_at IS NULL OR is_missing"
 _IS_GIVEN_UP: Final = "result IN ('given_up', 'lost')"
+# A freeze that existed already may have come back from an earlier loss, with a time that does not show when it did.
 SUSPECT: Final = f"""UPDATE raftpay_outbox SET is_missing = TRUE, lineage = :lineage
-    WHERE {_BOOKED_AT} > :since AND kind IN ('request', 'freeze', 'expiry') AND state IN ('waiting', 'done')
+    WHERE ({_BOOKED_AT} > :since OR (kind = 'freeze' AND result = 'exists' AND name IS NOT NULL AND ledger_time > 0))
+        AND kind IN ('request', 'freeze', 'expiry') AND state IN ('waiting', 'done')
         AND NOT {_IS_GIVEN_UP} AND digest IS NULL"""
 LOST_ENTRY: Final = f"{ENTRY}, as_paid, needs, {_BOOKED_AT}"
 MISSING: Final = f"""SELECT {LOST_ENTRY} FROM raftpay_outbox

@@ -6,9 +6,14 @@ from datetime import UTC, date, datetime
 import pytest
 
 from raftpay import Account, AccountFlag, NotCommitted, Transaction, Transfer, TransferFlag
+from raftpay.model import TIME_MAX, OperatorAction
+from raftpay.model.protocol import OperateRequest
+from raftpay.model.types import ReplaySteps, Step
 from raftpay.outbox import Freeze, OutboxError
 from raftpay.outbox.giving_up import GivingUp
 from raftpay.server.operations.repeat_turns import SILENCE_S
+from raftpay.server.writes.ledger_actions import freeze_event
+from raftpay.server.writes.requests import check_replay
 from raftpay.testing import InMemoryClient
 from tests.outbox.application import NotingApplication, create_tables
 from tests.outbox.recoverable import RecoverableLedger
@@ -435,3 +440,36 @@ def test_a_freeze_that_was_made_without_its_id_does_not_come_back(app, ledger, k
     app.work()
 
     assert (app.health().pause, freeze_of(ledger, "ann")) == ("", ("open", ""))
+
+
+@pytest.mark.parametrize(("flag", "amount"), [(TransferFlag.VOID_PENDING, None), (TransferFlag.ADJUST, 10)])
+def test_a_reversal_comes_back_although_a_leg_of_its_target_has_become_a_transfer_of_zero(app, ledger, flag, amount):
+    pay(app, Transfer.hold("deposit", "ann", "shop", 30, timeout_s=60))
+    ledger.backed_up = len(ledger.ledger.log)
+    legs = [Transfer("", "", "", amount, flags=flag, target_id="deposit"), Transfer("", "ann", "shop", 50)]
+    pay(app, Transaction("bill", legs), Transaction("undo", reverses="bill"))
+    ledger.advance(61)
+
+    lose(ledger)
+    app.work()
+
+    assert (app.health().pause, ledger.lookup_accounts(["ann"])[0].balance) == ("", 100)
+
+
+def test_a_freeze_that_reconcile_had_brought_back_returns_after_a_second_loss(app, ledger):
+    app.work()
+    app.add(Freeze("ann", freeze_id="case-7"))
+    ledger.operate("freeze", "ann", id="case-7")  # A process has sent it, and has died.
+    (frozen_at,) = ledger.lookup_freezes([("ann", "case-7")])
+    lose(ledger)
+    ledger.backed_up = len(ledger.ledger.log)
+    ledger.advance(5)
+    step = Step(freeze_event(OperateRequest(OperatorAction.FREEZE, "ann", id="case-7"), "app"), frozen_at)
+    ledger.ledger._apply([check_replay(ReplaySteps([step], TIME_MAX, "operator"))])
+    app.work()
+    assert app.work() == ["ann done"]
+
+    lose(ledger)
+    app.work()
+
+    assert (app.health().pause, freeze_of(ledger, "ann")[0]) == ("", "frozen")

@@ -20,7 +20,7 @@ from raftpay.server.writes.account_scope import USED_BY_BATCH, scope_refusal, sc
 from raftpay.server.writes.command_version import agreed_version
 from raftpay.server.writes.create_operations import CreateOperations
 from raftpay.server.writes.group_commit import GroupCommit
-from raftpay.server.writes.lost_writes import ordinary_form, replay_of, value_days, without_balancing
+from raftpay.server.writes.lost_writes import ordinary_form, replay_of, value_days
 
 # The longest time for which the leader holds back its answer to a sender that waits for its turn.
 _WAIT_S: Final = 0.5
@@ -49,7 +49,6 @@ class RepeatOperations:
         if not (losses := self._losses()):
             raise ProtocolError("this ledger was never recovered with a loss, so there is nothing to bring back")
         caller = with_current_rights(call.caller, self._ledger.access)
-        lost = without_balancing(lost) if caller.accounts else lost
         operation, batch = ordinary_form(lost)
         if operation not in caller.operations:
             call.refuse(FORBIDDEN, f"{caller.name} may not repeat this: that requires the role {operation.role.value}")

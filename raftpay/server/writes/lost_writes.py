@@ -13,7 +13,7 @@ from raftpay.errors import ProtocolError
 from raftpay.model import CreateAccounts, CreateTransferResult, Transaction, Transfer
 from raftpay.model.batch_codec import encode_items
 from raftpay.model.days import Calendar, day_number
-from raftpay.model.flags import BALANCING, IMPORTED, LINKED, OPENED_IMPORTED
+from raftpay.model.flags import IMPORTED, LINKED, OPENED_IMPORTED
 from raftpay.model.freezes import FREEZE_ACTIONS
 from raftpay.model.lost_requests import as_replayed, step_of
 from raftpay.model.protocol import LostRequests, Operation, Operations
@@ -67,16 +67,6 @@ def _legs(lost: LostRequests) -> list[Transfer]:
 def value_days(lost: LostRequests) -> list[int]:
     """Return the numbers of the days that the requests name as value dates."""
     return [day_number(leg.value_date) for leg in _legs(lost) if leg.value_date]
-
-
-def without_balancing(lost: LostRequests) -> LostRequests:
-    """A replay undoes a balancing transfer that falls short, so a limited caller could test a stranger's balance."""
-
-    def fixed(transfers: Sequence[Transfer]) -> list[Transfer]:
-        return [replace(transfer, flags=transfer.flags & ~BALANCING) for transfer in transfers]
-
-    transactions = [replace(transaction, legs=fixed(transaction.legs)) for transaction in lost.transactions]
-    return replace(lost, transfers=fixed(lost.transfers), transactions=transactions)
 
 
 def replay_of(lost: LostRequests, by: str, calendar: Calendar, *, earliest: int, may_force: bool) -> CheckedRequest:

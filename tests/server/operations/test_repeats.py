@@ -11,6 +11,7 @@ from raftpay.model import (
     Access,
     Account,
     AccountFlag,
+    CreateAccounts,
     CreateTransactions,
     CreateTransferResult,
     CreateTransfers,
@@ -173,6 +174,38 @@ def test_a_balancing_repeat_tells_a_limited_payer_nothing_about_a_strangers_debt
     probe = Transfer("probe", "shop:till", "loan", 10**12, flags=TransferFlag.BALANCING_DEBIT)
 
     assert result_of(repeat(service, shop, transfers=[probe])) == "exceeds_credits"
+
+
+def test_a_limited_payers_balancing_repeat_keeps_its_flag_and_its_bound(service, shop):
+    service.node.apply(CreateAccounts([Account("shop:card", "EUR")]))
+    service.node.apply(CreateTransfers([Transfer("spent", "shop:card", "bank", 30)]))
+    repayment = Transfer("repay", "shop:till", "shop:card", 30, flags=TransferFlag.BALANCING_CREDIT)
+
+    assert result_of(repeat(service, shop, transfers=[replace(repayment, amount=31)])) == "exceeds_debits"
+    assert result_of(repeat(service, shop, transfers=[repayment])) == "created"
+
+    assert service.node.ledger.lookup_transfers(["repay"])[0].flags == repayment.flags
+
+
+@pytest.mark.parametrize("legs", [[], [Transfer.void("", "order/0")]])
+def test_a_payee_who_has_captured_a_part_cannot_repeat_a_reversal(service, shop, legs):
+    hold = Transfer.hold("", "ann", "shop:till", 100, timeout_s=900)
+    part = Transfer("take", "", "", 99, flags=TransferFlag.POST_PENDING | TransferFlag.KEEP_REST, target_id="order/0")
+    service.node.apply(CreateTransactions([Transaction("order", [hold])], "root"))
+    service.node.apply(CreateTransfers([part], "shop"))
+
+    call = repeat(service, shop, transactions=[Transaction("undo", legs, reverses="order")])
+
+    assert result_of(call) == "pending_transfer_already_posted"
+
+
+def test_a_repeated_reversal_without_legs_inherits_the_metadata(service, shop):
+    order = Transaction("order", [Transfer("", "ann", "shop:till", 50)], metadata={"cart": "7"})
+    service.node.apply(CreateTransactions([order]))
+
+    repeat(service, shop, transactions=[Transaction("undo", reverses="order")])
+
+    assert service.node.ledger.lookup_transactions(["undo"])[0].metadata == {"cart": "7"}
 
 
 def test_an_unfreeze_cannot_hide_behind_the_time_of_another_audit_event(service):

@@ -52,7 +52,6 @@ from raftpay.model.days import DAY_MAX, PERIOD_SETTINGS, day_number
 from raftpay.model.fields import decode_metadata, is_id
 from raftpay.model.flags import (
     ADJUST,
-    BALANCING,
     BALANCING_DEBIT,
     IMPORTED,
     KEEP_REST,
@@ -280,7 +279,7 @@ class _Replayer:
                 if self._sender and item.reverses:
                     if (result := self._transactions.check_reversal(item)) is not CREATED:
                         return result
-                    item = replace(item, legs=item.legs or self._transactions.undoing_legs(item.reverses))
+                    item = self._transactions.with_legs(item)
                 self._reader.begin(DecodedCommand(CreateTransactions([item])))
                 legs = map(self._reader.at, range(len(item.legs)))
                 if any(self._transfers.is_reversal_losing_its_date(leg, time) for leg in legs):
@@ -355,13 +354,19 @@ class _TransferReplayer(TransferCreator):
         super().__init__(tables)
         self._sender = sender
         self.original_day = _NO_DAY
+        self._falls_short = False
         # A replayed refund has an explicit amount even if its sender used TAKE_REST. Marking it as partial would make
         # the sender's retry with TAKE_REST fail to match it.
         self.marks_partial_refunds = False
 
     def create(self, item: Item, time: int) -> CreateTransferResult:
         self._set_replay_dates(item, time)
+        self._falls_short = False
         result = super().create(item, time)
+        if self._falls_short:
+            # Rule 2 comes before the payee's limit, or a limited caller could test a stranger's balance with it.
+            is_debit = item.flags & BALANCING_DEBIT
+            return CreateTransferResult.EXCEEDS_CREDITS if is_debit else CreateTransferResult.EXCEEDS_DEBITS
         if result in (
             CreateTransferResult.EXCEEDS_PENDING_TRANSFER_AMOUNT,
             CreateTransferResult.PENDING_TRANSFER_HAS_DIFFERENT_AMOUNT,
@@ -375,13 +380,12 @@ class _TransferReplayer(TransferCreator):
                 result = hold_result
         if result is CreateTransferResult.PENDING_TRANSFER_EXPIRED:
             return self._create_without_hold(item, time)  # Rule 3.
-        if result is CREATED and item.flags & BALANCING:
-            moved_amount = self._tables.transfers.open.amounts[-1]  # The last row is this transfer's.
-            if moved_amount != item.amount:  # Rule 2.
-                if item.flags & BALANCING_DEBIT:
-                    return CreateTransferResult.EXCEEDS_CREDITS
-                return CreateTransferResult.EXCEEDS_DEBITS
         return result
+
+    def _balancing_amount(self, amount: int, flags: int, debit: int, credit: int) -> int:
+        moved_amount = super()._balancing_amount(amount, flags, debit, credit)
+        self._falls_short = moved_amount != amount
+        return moved_amount
 
     def _set_replay_dates(self, item: Item, time: int) -> None:
         """Give the transfer the timestamp and the value date that rules 4, 7 and 8 give it."""
@@ -454,8 +458,14 @@ class _TransferReplayer(TransferCreator):
 
 
 class _TransactionReplayer(TransactionCreator):
-    def undoing_legs(self, transaction_id: str) -> list[Transfer]:
-        return self._undoing_legs(self._rows_of(transaction_id))
+    def with_legs(self, reversal: Transaction) -> Transaction:
+        """Give a checked reversal that lists no legs those legs and the metadata which an ordinary one would get."""
+        if reversal.legs:
+            return reversal
+        target = self._tables.transfers.find(reversal.reverses)
+        assert target is not None, "it has been checked"
+        metadata = reversal.metadata or decode_metadata(target.metadata) or None
+        return replace(reversal, legs=self._undoing_legs(self._rows_of(reversal.reverses)), metadata=metadata)
 
     def check_reversal(self, reversal: Transaction) -> CreateTransferResult:
         """Check rule 10. A reversal may list no legs, and may also void a hold that has expired since."""
@@ -464,9 +474,13 @@ class _TransactionReplayer(TransactionCreator):
         rows = {row.id: row for row in self._rows_of(reversal.reverses)}
         if not rows:
             return CreateTransferResult.REVERSED_TRANSACTION_NOT_FOUND
-        needed = {leg.target_id for leg in self.undoing_legs(reversal.reverses)}
+        if self._is_partly_captured([*rows.values()]):
+            return CreateTransferResult.PENDING_TRANSFER_ALREADY_POSTED
+        targets = [rows[leg.target_id] for leg in self._undoing_legs([*rows.values()])]
         if not reversal.legs:
-            return CREATED if needed else CreateTransferResult.REVERSED_TRANSFER_NOT_POSTED
+            return CREATED if targets else CreateTransferResult.REVERSED_TRANSFER_NOT_POSTED
+        # A transfer of 0 may have been a void or an ADJUST (rule 3), for which the reversal has no leg.
+        needed = {row.id for row in targets if row.amount or row.flags & PENDING}
 
         def undoes_its_target(leg: Transfer) -> bool:
             row = rows.get(leg.target_id)

@@ -34,7 +34,7 @@ cdef class TransactionCreator:
     @cython.locals(newest_row=Row)
     cpdef list _undoing_legs(self, list rows)
     @cython.locals(newest_row=Row)
-    cdef bint _is_partly_captured(self, list rows) except -1
+    cpdef bint _is_partly_captured(self, list rows) except -1
     cdef list _holds_of(self, list rows)
     cpdef list _rows_of(self, str transaction_id)
     cdef _compare(self, TransactionItem item, TransferReader legs, Row note)

@@ -39,7 +39,7 @@ cdef class TransferCreator(ItemCreator):
     cdef _check_import(self, Item item)
     cpdef bint _is_too_old(self, Item item) except -1
     @cython.locals(available=Number)
-    cdef Number _balancing_amount(self, Number amount, Bits flags, Index debit, Index credit)
+    cpdef Number _balancing_amount(self, Number amount, Bits flags, Index debit, Index credit)
     cdef _act_on_hold(self, Item item, Number time)
     cdef _check_matches_hold(self, Item item, Row hold)
     cpdef _check_still_pending(self, Row hold, Number time)
