@@ -201,7 +201,7 @@ class LossStory:
         ledger.admit()
         admitted = len(ledger.log)
         self.repeat(old, expected, mistakes)
-        self.compare(expected, lost, late)
+        self.compare(old, expected, lost, late)
         self.compare_tables(self.dice.choice(self.apps))
         ledger.waive()
         return admitted
@@ -286,10 +286,12 @@ class LossStory:
             app(resolve(give_up=[refused[1]]))
         self.seen["a wait for the other outbox"] += "Another application" in pause
 
-    def compare(self, expected, lost, late):
-        # `reconcile` gives a hold a new timeout if it leaves out the request that had ended the hold.
+    def compare(self, old, expected, lost, late):
+        # `reconcile` gives a hold a new timeout if it leaves out the request that had ended the hold. The same goes if
+        # an outbox had repeated the hold and then its expiry, and this loss has taken only the expiry.
         legs = [leg for entry in lost if not has(expected, entry) for leg in transfers_in(entry.request)]
-        if any(leg.target_id and not leg.flags & TransferFlag.REVERSAL for leg in legs):
+        is_end_left_out = any(leg.target_id and not leg.flags & TransferFlag.REVERSAL for leg in legs)
+        if is_end_left_out or holds_of(old, "expired") & holds_of(expected, "pending"):
             for ledger in (self.ledger, expected):
                 ledger.advance(max(TIMEOUTS_S))
             for app in self.apps:
@@ -358,6 +360,13 @@ def has(ledger, entry):
         return state.queries.has_account(request.id)
     look_up = state.lookup_transfers if isinstance(request, Transfer) else state.lookup_transactions
     return look_up([request.id]) != [None]
+
+
+def holds_of(ledger, status):
+    """Return the timestamps of the holds with this status. Two ledgers share one only if the hold has survived."""
+    with InMemoryClient(ledger) as client:
+        transfers = client.query_transfers(TransferQuery(limit=1000)).items
+    return {record.timestamp for record in transfers if record.pending_status == status}
 
 
 def books_of(ledger):
