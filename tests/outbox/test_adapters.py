@@ -36,6 +36,7 @@ def shape_of(engine):
             {
                 (each["name"], *each["column_names"], bool(each.get("unique", True)))
                 for each in (*inspector.get_indexes(table), *inspector.get_unique_constraints(table))
+                if not each["name"].endswith("_like")  # On PostgreSQL, Django adds this to any key of text.
             },
         )
         for table in ("raftpay_outbox", "raftpay_state", "raftpay_subscription", "raftpay_balance", "raftpay_position")

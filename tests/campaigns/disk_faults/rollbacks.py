@@ -260,17 +260,17 @@ def recover(run, events):
         checks = check_backups(plan, urls, None)
         assert not obstacles(checks), f"the plan can be applied: {checks}"
         new = opened.enter_context(recovered(plan, folder))
-        _check_rewind(new, feeds)
+        _check_rewind(new, feeds, knows_start=bool(plan.others or plan.backup_source))
         _reconcile(plan, new, run.backup.route.clock_ns())
 
         assert all(new.replica.ledger.lookup_transfers(run.paid)), "no payment is lost"
         assert new.replica.ledger.lookup_accounts(ACCOUNTS[:1])[0].debits_posted == len(run.paid), "none is doubled"
 
 
-def _check_rewind(new, feeds):
+def _check_rewind(new, feeds, *, knows_start):
     own = list(events_since(new.replica.ledger, 0))
     differing = [mine for feed in feeds for mine, read in zip(own, feed, strict=False) if mine != read]
-    shared_count = min((one.sequence - 1 for one in differing), default=len(own))
+    shared_count = min((one.sequence - 1 for one in differing), default=len(own)) if knows_start else 0
     (loss,) = new.replica.machine.epoch.lineages(new.founding_id).losses
     assert loss.sequence == shared_count, f"readers rewind to event {shared_count}, not {loss.sequence}"
     assert all(loss.time < one.time for one in differing), "senders repeat from before the fork"

@@ -11,4 +11,4 @@ cluster = own_cluster
 def test_a_reader_rebuilds_every_account_while_leaders_are_killed(cluster):
     kinds = asyncio.run(run(cluster, kills=2, rows=500))
 
-    assert len(kinds) == 12, kinds
+    assert len(kinds) == 13, kinds

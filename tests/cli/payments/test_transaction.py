@@ -128,12 +128,12 @@ def test_tail_resumes_at_its_cursor_file():
     answer("account", "freeze", ann)
     shown = raftpay("tail", "--no-follow", "--after", Path("at").read_text().strip())
 
-    held, frozen = items("--after", "start", "--cursor-file", "at")
+    held, frozen, audited = items("--after", "start", "--cursor-file", "at")
 
     assert (held["transfer"]["flags"], held["balances"][ann]["debits_pending"]) == (["pending", "maker_only"], 200)
     assert (frozen["kind"], frozen["account_id"], frozen["by"]) == ("account.frozen", ann, "(local)")
     assert f"held  {ann} -> {shop}  2.00 EUR  a\\x1b[2J" in shown.stdout
-    assert f"--after {frozen['cursor']}" in shown.stderr
+    assert f"--after {audited['cursor']}" in shown.stderr
     assert items("--cursor-file", "at") == []
 
 
