@@ -128,7 +128,7 @@ def test_tail_resumes_at_its_cursor_file():
     answer("account", "freeze", ann)
     shown = raftpay("tail", "--no-follow", "--after", Path("at").read_text().strip())
 
-    held, frozen, audited = items("--after", "start", "--cursor-file", "at")
+    held, frozen, *_, audited = items("--after", "start", "--cursor-file", "at")
 
     assert (held["transfer"]["flags"], held["balances"][ann]["debits_pending"]) == (["pending", "maker_only"], 200)
     assert (frozen["kind"], frozen["account_id"], frozen["by"]) == ("account.frozen", ann, "(local)")
