@@ -363,8 +363,8 @@ class _TransferReplayer(TransferCreator):
         self._set_replay_dates(item, time)
         self._falls_short = False
         result = super().create(item, time)
-        if self._falls_short:
-            # Rule 2 comes before the payee's limit, or a limited caller could test a stranger's balance with it.
+        # For a sender, rule 2 comes before the payee's limit, or it could test a stranger's balance with it.
+        if self._falls_short and (self._sender or result is CREATED):
             is_debit = item.flags & BALANCING_DEBIT
             return CreateTransferResult.EXCEEDS_CREDITS if is_debit else CreateTransferResult.EXCEEDS_DEBITS
         if result in (
