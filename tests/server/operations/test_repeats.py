@@ -23,6 +23,7 @@ from raftpay.model import (
 from raftpay.model.protocol import LostRequests, OperateRequest
 from raftpay.model.protocol.recovery import Turn
 from raftpay.model.types import Step
+from raftpay.recovery.reconcile.events import events_since
 from raftpay.server.operations.repeat_turns import GATHER_S, SILENCE_S
 from tests.harness.lone_node import OLD, OWN
 from tests.harness.tables import table
@@ -216,6 +217,13 @@ def test_an_unfreeze_cannot_hide_behind_the_time_of_another_audit_event(service)
     service.ask("repeat_lost", *to_builtins(LostRequests([other_at], freezes=[UNFREEZE]))).assert_is("ok")
 
     assert service.node.ledger.lookup_accounts(["shop:till"])[0].status == "frozen"
+
+
+def test_the_audit_log_tells_a_senders_repeat_from_a_reconcile(service, shop):
+    repeat(service, shop, transfers=[PAYOUT]).assert_is("ok")
+
+    *_, event = events_since(service.node.ledger, 0)
+    assert (event.by, event.act) == ("shop", "repeat 1 events")
 
 
 def test_a_senders_repeat_does_not_outdate_the_operators_plan(service, shop):

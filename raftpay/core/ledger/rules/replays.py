@@ -125,7 +125,8 @@ def replay(tables: LedgerTables, request: ReplaySteps, time: int, version: int) 
         if sender is None:
             tables.settings.put(_LAST_REPLAY_SETTING, b"%d" % time)
         tables.begin_request(request.by)
-        summary = AuditEvent(by=request.by, what=f"reconcile {applied_count} events")
+        verb = "reconcile" if sender is None else "repeat"
+        summary = AuditEvent(by=request.by, what=f"{verb} {applied_count} events")
         _record_audit_event_once(tables, summary, time, version)
     return results
 
@@ -277,9 +278,9 @@ class _Replayer:
             case CreateTransactions():
                 (item,) = request.items
                 if self._sender and item.reverses:
-                    if (result := self._transactions.check_reversal(item)) is not CREATED:
+                    result, item = self._transactions.check_reversal(item)
+                    if result is not CREATED:
                         return result
-                    item = self._transactions.with_legs(item)
                 self._reader.begin(DecodedCommand(CreateTransactions([item])))
                 legs = map(self._reader.at, range(len(item.legs)))
                 if any(self._transfers.is_reversal_losing_its_date(leg, time) for leg in legs):
@@ -458,27 +459,24 @@ class _TransferReplayer(TransferCreator):
 
 
 class _TransactionReplayer(TransactionCreator):
-    def with_legs(self, reversal: Transaction) -> Transaction:
-        """Give a checked reversal that lists no legs those legs and the metadata which an ordinary one would get."""
-        if reversal.legs:
-            return reversal
-        target = self._tables.transfers.find(reversal.reverses)
-        assert target is not None, "it has been checked"
-        metadata = reversal.metadata or decode_metadata(target.metadata) or None
-        return replace(reversal, legs=self._undoing_legs(self._rows_of(reversal.reverses)), metadata=metadata)
+    def check_reversal(self, reversal: Transaction) -> tuple[CreateTransferResult, Transaction]:
+        """Check rule 10, and return the reversal to apply. It may void a hold that has expired since.
 
-    def check_reversal(self, reversal: Transaction) -> CreateTransferResult:
-        """Check rule 10. A reversal may list no legs, and may also void a hold that has expired since."""
+        If it lists no legs, it gets those and the metadata which an ordinary reversal would get.
+        """
         if self._tables.transfers.find(reversal.id) is not None:
-            return CreateTransferResult.EXISTS
+            return CreateTransferResult.EXISTS, reversal
         rows = {row.id: row for row in self._rows_of(reversal.reverses)}
-        if not rows:
-            return CreateTransferResult.REVERSED_TRANSACTION_NOT_FOUND
-        if self._is_partly_captured([*rows.values()]):
-            return CreateTransferResult.PENDING_TRANSFER_ALREADY_POSTED
-        targets = [rows[leg.target_id] for leg in self._undoing_legs([*rows.values()])]
+        result, legs = self._check_undo([*rows.values()])
+        may_void_expired_holds = reversal.legs and result is CreateTransferResult.REVERSED_TRANSFER_NOT_POSTED
+        if result is not CREATED and not may_void_expired_holds:
+            return result, reversal
         if not reversal.legs:
-            return CREATED if targets else CreateTransferResult.REVERSED_TRANSFER_NOT_POSTED
+            note = self._tables.transfers.find(reversal.reverses)
+            assert note is not None, "it has rows"
+            metadata = reversal.metadata or decode_metadata(note.metadata) or None
+            return CREATED, replace(reversal, legs=legs, metadata=metadata)
+        targets = [rows[leg.target_id] for leg in legs]
         # A transfer of 0 may have been a void or an ADJUST (rule 3), for which the reversal has no leg.
         needed = {row.id for row in targets if row.amount or row.flags & PENDING}
 
@@ -489,7 +487,7 @@ class _TransactionReplayer(TransactionCreator):
             return bool(leg.flags & REVERSAL) and leg.amount == row.amount
 
         is_whole = needed <= {leg.target_id for leg in reversal.legs} and all(map(undoes_its_target, reversal.legs))
-        return CREATED if is_whole else CreateTransferResult.EXISTS_WITH_DIFFERENT_LEGS
+        return (CREATED if is_whole else CreateTransferResult.EXISTS_WITH_DIFFERENT_LEGS), reversal
 
     def create_again(self, transaction: Transaction, legs: TransferReader, time: int) -> int:
         """Apply a lost transaction again, and return its result number.

@@ -31,10 +31,11 @@ cdef class TransactionCreator:
     cdef _check_condition(self, condition)
     cpdef int _add_note(self, TransactionItem item, Index first_row, str metadata) except -1
     cdef _undo(self, TransactionItem item, Number time)
+    cpdef tuple _check_undo(self, list rows)
     @cython.locals(newest_row=Row)
-    cpdef list _undoing_legs(self, list rows)
+    cdef list _undoing_legs(self, list rows)
     @cython.locals(newest_row=Row)
-    cpdef bint _is_partly_captured(self, list rows) except -1
+    cdef bint _is_partly_captured(self, list rows) except -1
     cdef list _holds_of(self, list rows)
     cpdef list _rows_of(self, str transaction_id)
     cdef _compare(self, TransactionItem item, TransferReader legs, Row note)

@@ -166,16 +166,20 @@ class TransactionCreator:
 
     def _undo(self, item: TransactionItem, time: int) -> _Failure | None:
         """Apply the legs that undo the transaction which `item` reverses, up to the first failure."""
-        original_rows = self._rows_of(item.reverses)
-        if not original_rows:
-            return _Failure(CreateTransferResult.REVERSED_TRANSACTION_NOT_FOUND)
-        if self._is_partly_captured(original_rows):
-            return _Failure(CreateTransferResult.PENDING_TRANSFER_ALREADY_POSTED)
-        transfers = self._undoing_legs(original_rows)
-        if not transfers:
-            return _Failure(CreateTransferResult.REVERSED_TRANSFER_NOT_POSTED)
+        result, transfers = self._check_undo(self._rows_of(item.reverses))
+        if result is not CREATED:
+            return _Failure(result)
         self._undoing_reader.begin(DecodedCommand(CreateTransactions([Transaction(item.id, transfers)])))
         return self._apply_legs(item, self._undoing_reader, 0, len(transfers), time)
+
+    def _check_undo(self, rows: list[LedgerRow]) -> tuple[CreateTransferResult, list[Transfer]]:
+        """Return whether the transaction with these rows can be reversed, and the legs that would undo it."""
+        if not rows:
+            return CreateTransferResult.REVERSED_TRANSACTION_NOT_FOUND, []
+        if self._is_partly_captured(rows):
+            return CreateTransferResult.PENDING_TRANSFER_ALREADY_POSTED, []
+        legs = self._undoing_legs(rows)
+        return (CREATED if legs else CreateTransferResult.REVERSED_TRANSFER_NOT_POSTED), legs
 
     def _undoing_legs(self, rows: list[LedgerRow]) -> list[Transfer]:
         """Return the transfers that undo the legs among a transaction's rows, last leg first.
