@@ -154,7 +154,8 @@ class _Replayer:
 
     def _make_plan(self) -> Iterator[PlanItem]:
         # Also leave out what other runs have skipped with --remember. That list may have changed since the last plan.
-        choices = replace(self._choices, skipped_before=self._newer_decisions.skips_for_plan())
+        skips = self._newer_decisions.skips_for_plan()
+        choices = replace(self._choices, skipped_before=skips, command_version=self.status.command_version)
         return all_missing(self._old.ledger, self._old.replica.archive, self._client, choices)
 
 

@@ -43,11 +43,11 @@ def events_since(ledger: Ledger, time: int) -> Iterator[Change]:
 def replay_units(events: Iterable[Change]) -> Iterator[list[Change]]:
     """Group the events that are replayed together: a chain, a transaction, or a change and its audit event.
 
-    Expiries and the ledger's own accounts (whose ids contain a space) are skipped: the new ledger creates them itself.
+    The ledger's own accounts (whose ids contain a space) are skipped: the new ledger creates them itself.
     """
     unit: list[Change] = []
     for event in events:
-        if event.kind == "hold.expired" or " " in event.account_id:
+        if " " in event.account_id:
             continue
         if unit and not _belong_together(unit[-1], event):
             yield unit

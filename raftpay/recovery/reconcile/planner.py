@@ -56,7 +56,7 @@ from raftpay.model.days import PERIOD_SETTINGS, Calendar, day_number
 from raftpay.model.flags import ADJUST, FORCED, IMPORTED, KEEP_REST, PENDING, POST, REVERSAL, VOID
 from raftpay.model.internal_accounts import FILES_ACCOUNT
 from raftpay.model.lost_requests import as_opened, as_sent, step_of, transaction_as_sent, without_hold
-from raftpay.model.types import Step
+from raftpay.model.types import SENDER_REPLAYS_VERSION, Step
 from raftpay.recovery.reconcile.admin_changes import (
     Affected,
     Effect,
@@ -77,6 +77,7 @@ from raftpay.recovery.reconcile.comparison import (
     last_shared_time,
 )
 from raftpay.recovery.reconcile.events import events_since, replay_units
+from raftpay.recovery.reconcile.expiries import EXPIRIES, ExpiryPlanner
 from raftpay.recovery.reconcile.plan import LiveLedger, PlanItem, PlanOptions, PlanVerdict
 from raftpay.recovery.reconcile.refusals import lost_refusals
 from raftpay.recovery.reconcile.value_days import ValueDays
@@ -123,6 +124,7 @@ class _Planner(LedgerComparison):
         self._mistake_filter = choices.mistake_filter()
         self._since = last_shared_time(old, new)
         self._days = ValueDays(Calendar.of(old.settings), choices.now_ns)
+        self._expiries = ExpiryPlanner(old, new, choices.now_ns)
         # The verdict for each transfer, and for each account, that will not be replayed, by id.
         self._absent_transfers: dict[str, PlanVerdict] = {}
         self._absent_accounts: dict[str, PlanVerdict] = {}
@@ -139,11 +141,18 @@ class _Planner(LedgerComparison):
                 yield self._apply_skips_and_record(
                     PlanItem("transfers", [record.id], None, PlanVerdict.LEFT, finding.why, [record])
                 )
-        units = replay_units(events_since(self._old, self._since))
-        while page := list(islice(units, _ASKED_MAX)):
-            yield from map(self._apply_skips_and_record, self._items_of(page))
+        for item in self._lost_items():
+            # While a member runs an older release, a hold that needs such a step ends only at its new deadline.
+            if item.kind != EXPIRIES or self._choices.command_version >= SENDER_REPLAYS_VERSION:
+                yield self._apply_skips_and_record(item)
         if self._mistake_filter is not None:
             self._mistake_filter.check_all_seen()
+
+    def _lost_items(self) -> Iterator[PlanItem]:
+        units = replay_units(events_since(self._old, self._since))
+        while page := list(islice(units, _ASKED_MAX)):
+            yield from self._items_of(page)
+        yield from self._expiries.due_by(self._now_ns)
 
     def _apply_skips_and_record(self, item: PlanItem) -> PlanItem:
         """Apply --skip to an item. If the item is not replayed, record that, because later items may depend on it."""
@@ -173,15 +182,20 @@ class _Planner(LedgerComparison):
         subjects = subjects_of(events, lambda ids: run_slices(self._old.queries.audit_subjects(ids)))
         for unit in units:
             first = unit[0]
-            # A unit opens accounts, or changes an account or a setting, or else consists of transfers.
+            yield from self._expiries.due_by(first.time)
+            # A unit opens accounts, changes an account or a setting, is an expiry, or else consists of transfers.
             if first.account is not None:
                 yield from self._account_items([event.account for event in unit if event.account], accounts)
             elif first.transfer is None:
                 yield from self._change_items(unit, accounts.get(first.account_id), subjects)
-            elif self._mistake_filter is None and len(unit) == 1 and _is_back(findings.get(first.transfer.id)):
-                continue  # The usual case in a later plan, which needs none of the work below.
+            elif first.kind == "hold.expired":
+                yield from self._expiries.for_expiry(first.transfer.hold_id, first.time, self._since)
             elif legs := _findings_of(unit, findings):
-                yield from self._transfer_items(legs, unit[-1].transaction, spent)
+                # In a later plan, most transfers are back, and need none of the work.
+                if self._mistake_filter is not None or len(legs) > 1 or legs[0].fate is not TransferFate.AGAIN:
+                    yield from self._transfer_items(legs, unit[-1].transaction, spent)
+                for record in (leg.record for leg in legs if leg.record.hold_id):
+                    self._expiries.record(record, self._absent_transfers.get(record.id, PlanVerdict.BRING))
 
     def _compare_page(self, transfers: Sequence[TransferRecord]) -> dict[str, TransferFinding]:
         """Return the findings for a page's transfers by id, and record which of the page's holds have ended."""
@@ -532,16 +546,11 @@ class _Planner(LedgerComparison):
 
 
 def _transfers_in(events: Iterable[Change]) -> list[TransferRecord]:
-    return [event.transfer for event in events if event.transfer is not None]
+    return [event.transfer for event in events if event.transfer is not None and event.kind != "hold.expired"]
 
 
 def _findings_of(unit: Iterable[Change], findings: dict[str, TransferFinding]) -> list[TransferFinding]:
     return [findings[record.id] for record in _transfers_in(unit) if record.id in findings]
-
-
-def _is_back(finding: TransferFinding | None) -> bool:
-    """Return whether the new ledger has this transfer. It has no finding if it was never lost."""
-    return finding is None or finding.fate is TransferFate.AGAIN
 
 
 def _named_exactly(ids: Iterable[str], names: Collection[str]) -> list[str]:

@@ -201,7 +201,7 @@ class LossStory:
         ledger.admit()
         admitted = len(ledger.log)
         self.repeat(old, expected, mistakes)
-        self.compare(old, expected, lost, late)
+        self.compare(expected, lost, late)
         self.compare_tables(self.dice.choice(self.apps))
         ledger.waive()
         return admitted
@@ -281,21 +281,27 @@ class LossStory:
             app(resolve(give_up=[], include=[doubted[1]]) if has(expected, entry) else resolve(give_up=[doubted[1]]))
         elif refused := re.search(r"not back: (\S+): ", pause):
             entry = app(app.outbox.missing())[0]
-            if has(expected, entry):
+            if not has(expected, entry):
+                app(resolve(give_up=[refused[1]]))
+            elif not ("exceeds_" in pause and self.try_release_holds(expected)):
                 raise Disagreement(f"`reconcile` has brought back what the outbox cannot: {pause}")
-            app(resolve(give_up=[refused[1]]))
         self.seen["a wait for the other outbox"] += "Another application" in pause
 
-    def compare(self, old, expected, lost, late):
-        # `reconcile` gives a hold a new timeout if it leaves out the request that had ended the hold. The same goes if
-        # an outbox had repeated the hold and then its expiry, and this loss has taken only the expiry.
-        legs = [leg for entry in lost if not has(expected, entry) for leg in transfers_in(entry.request)]
-        is_end_left_out = any(leg.target_id and not leg.flags & TransferFlag.REVERSAL for leg in legs)
-        if is_end_left_out or holds_of(old, "expired") & holds_of(expected, "pending"):
-            for ledger in (self.ledger, expected):
-                ledger.advance(max(TIMEOUTS_S))
-            for app in self.apps:
-                app.work()
+    def try_release_holds(self, expected):
+        """Remove the cause of a pause: end the holds that have come back only to expire later.
+
+        `reconcile` sees that nothing will capture such a hold, and frees its money at once. An outbox does not see the
+        other application's requests, so it keeps the hold up to its original deadline.
+        """
+        missing = [entry for app in self.apps for entry in app(app.outbox.missing())]
+        needed = {leg.target_id for entry in missing for leg in transfers_in(entry.request)}
+        holds = sorted(holds_of(self.ledger, "pending") & holds_of(expected, "expired") - needed)
+        self.seen["a hold that the operator has released"] += bool(holds)
+        with InMemoryClient(self.ledger) as client:
+            client.create_transfers([Transfer.void(f"release-{id_}", id_) for id_ in holds])
+        return bool(holds)
+
+    def compare(self, expected, lost, late):
         found = books_of(self.ledger)
         expect("the books", found, books_of(expected))
         with InMemoryClient(self.ledger) as client:
@@ -327,7 +333,7 @@ class LossStory:
                     self.seen["a payment that was given up"] += "lost" in states
 
     def compare_tables(self, app):
-        """The table has the ledger's balances, and `check` lists exactly the other application's payments."""
+        """The table has the ledger's balances, and `check` lists exactly what others have sent."""
         report = app(app.outbox.check(datetime.fromtimestamp(0, UTC)))
         with InMemoryClient(self.ledger) as client:
             accounts = client.list_accounts(AccountsQuery(limit=1000)).items
@@ -343,6 +349,7 @@ class LossStory:
             ),
         )
         others = {entry.request_id for owner, entry in self.entries if owner is not app}
+        others |= {one.id for one in transfers if one.id.startswith("release-")}
         unexplained = {
             ("unexplained", id_)
             for one in transfers
@@ -363,10 +370,10 @@ def has(ledger, entry):
 
 
 def holds_of(ledger, status):
-    """Return the timestamps of the holds with this status. Two ledgers share one only if the hold has survived."""
     with InMemoryClient(ledger) as client:
         transfers = client.query_transfers(TransferQuery(limit=1000)).items
-    return {record.timestamp for record in transfers if record.pending_status == status}
+        holds = client.lookup_transfers([record.hold_id for record in transfers if record.flags & PENDING])
+    return {hold.id for hold in holds if hold.pending_status == status}
 
 
 def books_of(ledger):

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from raftpay.model import TIME_MAX, Access, OperatorAction
 from raftpay.model.protocol import OperateRequest
-from raftpay.model.types import Step
+from raftpay.model.types import ExpireHold, Step
 from raftpay.server.writes.ledger_actions import freeze_event
 from tests.server.lone_service import ACCOUNTS, LoneService
 
@@ -118,12 +118,14 @@ def test_during_an_upgrade_a_freeze_waits_for_the_answer_to_the_one_before(upgra
     assert freeze_of(upgrading)[1] == ""
 
 
-def test_during_an_upgrade_no_freeze_with_an_id_is_replayed(upgrading):
+@pytest.mark.parametrize(
+    "lost", [freeze_event(OperateRequest(UNFREEZE, TILL, id="u1"), "eve"), ExpireHold("hold", "hold", "eve")]
+)
+def test_during_an_upgrade_nothing_is_replayed_that_an_older_member_cannot_read(upgrading, lost):
     machine = upgrading.node.machine
     machine.epoch = replace(machine.epoch, lineage=7)
-    step = Step(freeze_event(OperateRequest(UNFREEZE, TILL, id="u1"), "eve"), 100)
 
-    upgrading.ask("replay", [step], TIME_MAX).assert_is("invalid/unsupported")
+    upgrading.ask("replay", [Step(lost, 100)], TIME_MAX).assert_is("invalid/unsupported")
 
 
 def test_a_member_of_the_last_release_does_not_bring_back_the_old_rules(service):
