@@ -15,8 +15,10 @@ import msgspec
 
 from raftpay.client import Client
 from raftpay.errors import ClientError, ConfigError, NotCommitted, OutcomeUnknown, Rejected
+from raftpay.model.types import SENDER_REPLAYS_VERSION
 from raftpay.recovery.backup.rebuild import RebuiltLedger
 from raftpay.recovery.reconcile.admin_changes import Affected
+from raftpay.recovery.reconcile.expiries import EXPIRIES
 from raftpay.recovery.reconcile.loss_record import ComparedLoss, record_omission
 from raftpay.recovery.reconcile.newer_decisions import NewerDecisions
 from raftpay.recovery.reconcile.plan import PlanItem, PlanOptions
@@ -112,18 +114,29 @@ class _Replayer:
         cursor = self._feed_end or f"@{self.status.ledger_time}"
         self._newer_decisions = NewerDecisions(client, cursor, partial(compared.read_skips, client))
 
-    def make_first_plan(self, *, with_ids: bool) -> PlanSummary:
+    def make_first_plan(self, *, remembers: bool, with_ids: bool) -> PlanSummary:
         """Make the plan, save it in the spool file, and return its summary, which lists all ids if `with_ids` is set.
 
         Raises ConfigError if a name in --skip matches nothing.
         """
-        plan = summarize_plan(_with_progress("Planned", spool_plan(self._spool, self._make_plan())), with_ids=with_ids)
+        # An expiry cannot be undone, so it waits until every decision is final.
+        is_postponing = bool(self._choices.skip) and not remembers
+        may_expire = not is_postponing and self.status.command_version >= SENDER_REPLAYS_VERSION
+        plan = self._spool_plan(may_expire=may_expire, with_ids=with_ids)
+        if EXPIRIES in plan.kinds and any(item.records for item in plan.left):
+            plan = self._spool_plan(may_expire=False, with_ids=with_ids)
         # The planner adds to `matched` each name that matches an id. The wildcard "*" need not match anything.
         if unknown := set(self._choices.skip) - self._choices.matched - {"*"}:
             raise ConfigError(
                 f"--skip {shell_quote(*sorted(unknown))} matches nothing that is missing. Nothing was changed"
             )
         return plan
+
+    def _spool_plan(self, *, may_expire: bool, with_ids: bool) -> PlanSummary:
+        self._choices = replace(self._choices, may_expire=may_expire)
+        self._spool.seek(0)
+        self._spool.truncate()
+        return summarize_plan(_with_progress("Planned", spool_plan(self._spool, self._make_plan())), with_ids=with_ids)
 
     def check_open(self) -> None:
         # `status` dates from before the plan, so ask again. `opening` is only a preview, and opens nothing.
@@ -154,8 +167,7 @@ class _Replayer:
 
     def _make_plan(self) -> Iterator[PlanItem]:
         # Also leave out what other runs have skipped with --remember. That list may have changed since the last plan.
-        skips = self._newer_decisions.skips_for_plan()
-        choices = replace(self._choices, skipped_before=skips, command_version=self.status.command_version)
+        choices = replace(self._choices, skipped_before=self._newer_decisions.skips_for_plan())
         return all_missing(self._old.ledger, self._old.replica.archive, self._client, choices)
 
 
@@ -171,7 +183,7 @@ def apply(
 ) -> int:
     """Show the plan, send it once the operator agrees, update the record of the loss, and report what is left."""
     replayer = _Replayer(old, client, choices, scope.compared, spool)
-    plan = replayer.make_first_plan(with_ids=settings.is_json)
+    plan = replayer.make_first_plan(remembers=mode.remembers, with_ids=settings.is_json)
     if not settings.is_json:
         emit(None, is_json=False, table=lambda: [*_plan_tables(plan), *unapplied_tables(old.unapplied)])
 

@@ -81,10 +81,13 @@ class NewActivity:
 
         For a lost adjustment, also return True if the new ledger already has a change that followed it in the old one.
         """
-        changed_at = self._hold_changed_at.get(lost.target_id, 0)
-        if changed_at == TIME_MAX:
+        if self.has_new_change_of(lost.target_id):
             return True
-        return bool(lost.flags & ADJUST) and changed_at > lost.timestamp
+        return bool(lost.flags & ADJUST) and self._hold_changed_at.get(lost.target_id, 0) > lost.timestamp
+
+    def has_new_change_of(self, hold_id: str) -> bool:
+        """Return whether a request that the old ledger never had has adjusted or partly captured this hold."""
+        return self._hold_changed_at.get(hold_id) == TIME_MAX
 
     def has_just_ended(self, hold: TransferRecord) -> bool:
         """Return whether the hold has ended in the live ledger after its transfers were recorded here."""

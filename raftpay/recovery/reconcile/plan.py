@@ -19,7 +19,7 @@ from raftpay.model import (
     TransferRecord,
 )
 from raftpay.model.audit import AuditSubject
-from raftpay.model.types import COMMAND_VERSION, Step
+from raftpay.model.types import Step
 from raftpay.recovery.reconcile.admin_changes import Affected
 from raftpay.recovery.reconcile.comparison import (
     LedgerReader,
@@ -97,8 +97,8 @@ class PlanOptions:
     skipped_before: Collection[str] = ()
     # True if senders never resend a payment under a new id. An equal payment made since the loss is then no duplicate.
     trusts_ids: bool = False
-    # The newest format that every member of the new cluster can apply.
-    command_version: int = COMMAND_VERSION
+    # False leaves out the steps of expiries.py, because a later run may still need the money that those holds reserve.
+    may_expire: bool = True
     # The names in `include`, `skip` and `skipped_before` that have matched an id so far.
     matched: set[str] = field(default_factory=set)
 

@@ -56,7 +56,7 @@ from raftpay.model.days import PERIOD_SETTINGS, Calendar, day_number
 from raftpay.model.flags import ADJUST, FORCED, IMPORTED, KEEP_REST, PENDING, POST, REVERSAL, VOID
 from raftpay.model.internal_accounts import FILES_ACCOUNT
 from raftpay.model.lost_requests import as_opened, as_sent, step_of, transaction_as_sent, without_hold
-from raftpay.model.types import SENDER_REPLAYS_VERSION, Step
+from raftpay.model.types import Step
 from raftpay.recovery.reconcile.admin_changes import (
     Affected,
     Effect,
@@ -124,7 +124,7 @@ class _Planner(LedgerComparison):
         self._mistake_filter = choices.mistake_filter()
         self._since = last_shared_time(old, new)
         self._days = ValueDays(Calendar.of(old.settings), choices.now_ns)
-        self._expiries = ExpiryPlanner(old, new, choices.now_ns)
+        self._expiries = ExpiryPlanner(old, new, self._activity, shared_until=self._since, now_ns=choices.now_ns)
         # The verdict for each transfer, and for each account, that will not be replayed, by id.
         self._absent_transfers: dict[str, PlanVerdict] = {}
         self._absent_accounts: dict[str, PlanVerdict] = {}
@@ -142,8 +142,7 @@ class _Planner(LedgerComparison):
                     PlanItem("transfers", [record.id], None, PlanVerdict.LEFT, finding.why, [record])
                 )
         for item in self._lost_items():
-            # While a member runs an older release, a hold that needs such a step ends only at its new deadline.
-            if item.kind != EXPIRIES or self._choices.command_version >= SENDER_REPLAYS_VERSION:
+            if item.kind != EXPIRIES or self._choices.may_expire:
                 yield self._apply_skips_and_record(item)
         if self._mistake_filter is not None:
             self._mistake_filter.check_all_seen()
@@ -189,13 +188,14 @@ class _Planner(LedgerComparison):
             elif first.transfer is None:
                 yield from self._change_items(unit, accounts.get(first.account_id), subjects)
             elif first.kind == "hold.expired":
-                yield from self._expiries.for_expiry(first.transfer.hold_id, first.time, self._since)
+                yield from self._expiries.for_expiry(first.transfer, first.time)
             elif legs := _findings_of(unit, findings):
                 # In a later plan, most transfers are back, and need none of the work.
                 if self._mistake_filter is not None or len(legs) > 1 or legs[0].fate is not TransferFate.AGAIN:
                     yield from self._transfer_items(legs, unit[-1].transaction, spent)
-                for record in (leg.record for leg in legs if leg.record.hold_id):
-                    self._expiries.record(record, self._absent_transfers.get(record.id, PlanVerdict.BRING))
+                for leg in legs:
+                    if leg.record.hold_id:
+                        self._expiries.record(leg, self._absent_transfers.get(leg.record.id, PlanVerdict.BRING))
 
     def _compare_page(self, transfers: Sequence[TransferRecord]) -> dict[str, TransferFinding]:
         """Return the findings for a page's transfers by id, and record which of the page's holds have ended."""

@@ -83,3 +83,45 @@ async def test_the_operator_brings_all_back_and_no_single_role_can(run_cluster, 
                 RpcCall(connection, 1), Operations.replay, lambda: ReplayRequest(FORGED, 2**62)
             )
             assert connection.only().error.code == "forbidden"
+
+
+def capture_hold(addresses):
+    """Return the hold's deadline."""
+    with Client(addresses) as client:
+        hold = Transfer.hold("hold", "a", "b", 5, timeout_s=3600)
+        client.create_transfers([hold, Transfer.capture("capture", "hold"), Transfer("rent", "b", "a", 7)])
+        return client.lookup_transfers(["hold"])[0].timestamp + 3600 * 10**9
+
+
+def leave_out_capture(addresses, disks):
+    def run(*words):
+        return raftpay(*words, *(f"--address={address}" for address in addresses))
+
+    def brought_back(*words):
+        result = run("reconcile", *(f"--old={disk}" for disk in disks), "--apply", "--yes", "--json", *words)
+        return json.loads(result.stdout)["brought_back"]
+
+    assert run("open", "--yes").exit_code == 0
+    with Client(addresses) as client, client.for_lineage(client.lineage().lineage, repeats=True) as repeater:
+        repeater.create_transfers([Transfer("rent-again", "b", "a", 7)])
+    assert brought_back("--skip=capture", "--skip=rent") == ["hold"]
+    # The rent may have been paid again, so it is left to the operator.
+    assert brought_back("--skip=capture", "--remember") == []
+    assert brought_back("--skip=rent", "--remember") == ["expiry hold"]
+
+
+@pytest.mark.long
+async def test_a_hold_whose_capture_stays_out_expires_once_all_decisions_are_final(run_cluster, tmp_path, monkeypatch):
+    (target := tmp_path / "target").mkdir()
+
+    async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
+        leader, backups = await old.leader(), BackupRepository(FolderStore(target))
+        await (await old.client(leader)).create_accounts("a", "b")
+        await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
+        new = restored(target, tmp_path / "new")
+        deadline = await asyncio.to_thread(capture_hold, old.config.client_addresses)
+    monkeypatch.setattr("raftpay_cli.recovery.reconcile._now_ns", lambda _: deadline)
+    async with running(new):
+        await new.leader()
+        disks = [one.data for one in old.config.nodes.values()]
+        await asyncio.to_thread(leave_out_capture, new.config.client_addresses, disks)

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from raftpay.model import TIME_MAX, Transfer, TransferFlag
+from raftpay.model import TIME_MAX, Access, AuditEvent, CreateTransfers, Transfer, TransferFlag
 from raftpay.model.types import ExpireHold, ReplaySteps, Step
 from tests.core.ledger.random_commands import SECOND
 from tests.harness.tables import table
@@ -61,25 +61,27 @@ def test_a_hold_keeps_the_money_until_a_person_has_decided_on_its_capture():
     assert (rest.count, status(new)) == (0, "expired")
 
 
-def test_a_hold_that_its_sender_has_extended_since_stays_open():
-    old, new = parted([SHORT, POST], [SHORT, EXTEND])
+@pytest.mark.parametrize("change", [EXTEND, PART, replace(EXTEND, amount=50, timeout_s=0)])
+def test_a_hold_that_its_sender_has_changed_since_stays_open(change):
+    old, new = parted([SHORT, POST], [SHORT, change])
 
     _, rest = applied(old, new, skip=["post"])
 
     assert (rest.count, status(new)) == (0, "pending")
 
 
-def test_no_expiry_is_sent_while_a_member_runs_an_older_release():
-    old, new = parted([SHORT, POST])
+def test_a_hold_expires_although_its_maker_may_no_longer_void_it():
+    old, new = parted([SHORT, POST], [AuditEvent("root", "add_access app", Access("app", "payer", b"1", "shop:"))])
+    send(new, CreateTransfers([SHORT], "root"))
 
-    _, rest = applied(old, new, skip=["post"], command_version=7)
+    _, rest = applied(old, new, skip=["post"])
 
-    assert (rest.count, status(new)) == (0, "pending")
+    assert (rest.count, status(new)) == (0, "expired")
 
 
-@pytest.mark.parametrize(("since", "expected"), [([], "expired"), ([replace(EXTEND, id="again")], "pending")])
+@pytest.mark.parametrize(("since", "expected"), [([], "expired"), ([replace(PART, id="again")], "pending")])
 @pytest.mark.parametrize(("shared", "set_by"), [([LONG], "hold"), ([SHORT, EXTEND, PART], "extend")])
-def test_a_lost_repeat_of_an_expiry_comes_back_unless_the_hold_has_a_new_deadline(shared, set_by, since, expected):
+def test_a_lost_repeat_of_an_expiry_comes_back_unless_the_hold_was_changed_since(shared, set_by, since, expected):
     old, new = parted([], since, shared=[*shared, OTHER])
     send(old, ReplaySteps([Step(ExpireHold(set_by, "hold", "app"))], TIME_MAX, "app"))
     assert status(old) == "expired"

@@ -242,7 +242,7 @@ class _Replayer:
 
     def _expire_unless_changed(self, request: ExpireHold, time: int) -> None:
         hold = self._open_hold_with_timeout(request.hold_id)
-        if hold is None or not permissions.may_target(self._tables, request.by, VOID, hold):
+        if hold is None or (self._sender and not permissions.may_target(self._tables, request.by, VOID, hold)):
             return
         expires_at = hold.expiry()
         setter = self._tables.transfers.find(request.set_by)
