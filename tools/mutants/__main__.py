@@ -54,6 +54,8 @@ SOURCES = (
     "raftpay/client/retries.py",
     "raftpay/client/in_doubt.py",
     "raftpay/client/connections/batchers.py",
+    "raftpay/outbox",
+    "raftpay/model/lost_requests.py",
     "raftpay/recovery/backup",
     "raftpay/recovery/failover",
     "raftpay/core/history",
