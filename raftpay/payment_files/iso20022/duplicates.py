@@ -9,7 +9,7 @@ its own. `values.own_id` says whether an EndToEndId is a payment's *own*.
 | its own id | that id, text, date and details, is the only such payment, and was not returned | paid before (DUPL) |
 | its own id | that id | doubtful |
 | no id of its own, and was rejected after each of them was made | another text | new |
-| no id of its own | another date, and a text with other numbers, such as those of another invoice | new |
+| no id of its own | a text with other numbers, and either another date or a repeat in this message | new |
 | no id of its own | anything else | doubtful |
 
 The id of a payment that is held back stays unused, so that the sender can still declare a doubtful one as owed.
@@ -18,7 +18,8 @@ The id of a payment that is held back stays unused, so that the sender can still
 import asyncio
 import re
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence, Set
+from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Final, cast
 
@@ -46,20 +47,25 @@ def _numbers(text: str) -> tuple[int, ...]:
 
 
 class _Resemblances:
-    """Finds the earlier payment that a payment resembles most. From `since_day` on, any date is near."""
+    """Finds the closest resemblance among `others`, which are newest first. From `since_day` on, any date is near."""
 
-    def __init__(self, earlier_payments: Iterable[EarlierPayment], since_day: int | None) -> None:
+    def __init__(self, others: list[EarlierPayment], unpaid: Iterable[Transfer], since_day: int | None) -> None:
         self._since_day = since_day
-        self._latest = dict[object, int]()
+        self._latest = {movement(each.record): each.record.timestamp for each in reversed(others)}
         self._index = defaultdict[tuple[object, ...], list[EarlierPayment]](list)
         # For payments that are equal within their message, the resemblances that none of them has taken yet.
         self._remaining = dict[tuple[object, ...], Iterator[EarlierPayment]]()
-        for earlier in earlier_payments:
-            moved, text = movement(earlier.record), full_text(earlier.record)
-            self._latest[moved] = max(self._latest.get(moved, 0), earlier.record.timestamp)
+        suspects = (each for each in unpaid if movement(each) in self._latest and not own_id(each))
+        repeats = Counter((movement(each), full_text(each), (each.metadata or {}).get(DAY)) for each in suspects)
+        for earlier in others:
+            moved, text, day = movement(earlier.record), full_text(earlier.record), earlier.record.metadata.get(DAY)
             numbers = _numbers(text)
             keys = [("id", earlier.record.metadata.get(END_TO_END_ID)), ("text", text), ("numbers", numbers)]
             keys += [("first numbers", numbers[:end]) for end in range(len(numbers))]
+            # If the message repeats a payment with its text and date, no other line corrects that one's numbers.
+            repeats[moved, text, day] -= 1
+            if numbers and repeats[moved, text, day] < 0:
+                keys.append(("not repeated", None))
             for key in keys:
                 self._index[moved, *key].append(earlier)
 
@@ -84,7 +90,7 @@ class _Resemblances:
         keys = [("first numbers", numbers), *(("numbers", numbers[:end]) for end in range(len(numbers) + 1))]
         alike = (each for key in keys for each in self._index.get((moved, *key), ()))
         # On the same date, other numbers may be a corrected typo, or count the exports, as in "payroll run 42".
-        numbered = self._index.get((moved, "first numbers", ()), ())
+        numbered = self._index.get((moved, "not repeated", None), ())
         others = chain(alike, (each for each in numbered if each.first_day <= day <= each.last_day))
         same = sorted(self._index.get((moved, "text", text), ()), key=lambda each: abs(each.last_day - day))
         closest_first = chain(same, (each for each in others if full_text(each.record) != text))
@@ -95,47 +101,40 @@ class _Resemblances:
         return is_since or earlier.first_day - NEAR_DAYS <= day <= earlier.last_day + NEAR_DAYS
 
 
+@dataclass(frozen=True, slots=True)
 class _Judge:
-    """Judges the batches of one message, in their order."""
+    """Judges the batches of one message, in their order. The ids and movements are those of all earlier payments."""
 
-    def __init__(
-        self,
-        client: AsyncClient,
-        message: IsoMessage,
-        found: list[EarlierPayment],
-        others: _Resemblances,
-        how: ReadOptions,
-    ) -> None:
-        self._client = client
-        self._message = message
-        self._how = how
-        self._paid_ids = {each.record.id for each in found}
-        self._movements = {movement(each.record) for each in found}
-        self._resemblances = others
+    client: AsyncClient
+    message: IsoMessage
+    paid_ids: set[str]
+    movements: Set[object]
+    resemblances: _Resemblances
+    how: ReadOptions
 
     async def judge(self, batch: LineBatch, payments: Sequence[Transfer]) -> LineBatch:
         """Return the batch with a rejection in place of each payment that is held back."""
-        suspects = [each for each in payments if movement(each) in self._movements and each.id not in self._paid_ids]
-        alike = {each.id: self._resemblances.find(each, day_number((each.metadata or {})[DAY])) for each in suspects}
+        suspects = [each for each in payments if movement(each) in self.movements and each.id not in self.paid_ids]
+        alike = {each.id: self.resemblances.find(each, day_number((each.metadata or {})[DAY])) for each in suspects}
         ids = [id_ for each in suspects for id_ in _evidence_ids(each, alike[each.id])]
-        records = dict(zip(ids, await self._client.lookup_transfers(ids, **self._how), strict=True))
-        refusals = dict(zip(alike, await self._client.lookup_refusals(list(alike), **self._how), strict=True))
+        records = dict(zip(ids, await self.client.lookup_transfers(ids, **self.how), strict=True))
+        refusals = dict(zip(alike, await self.client.lookup_refusals(list(alike), **self.how), strict=True))
         judged = LineBatch(batch.number, rejections=batch.rejections, position=batch.position)
         for number, payment in zip(batch.lines, payments, strict=True):
             # A payment that the ledger has refused keeps that reason. An old message has spent the ids of duplicates.
             earlier = alike.get(payment.id)
             if earlier and refusals[payment.id] in (0, EXPIRED) and not self._is_resent(payment, earlier[0], records):
                 is_certain = _is_certain(payment, earlier, records)
-                if is_certain or number not in self._message.owed:
+                if is_certain or number not in self.message.owed:
                     judged.rejections.append(_rejection(number, payment.id, earlier[0], is_certain=is_certain))
                     continue
             # A rejection that is recorded only now would seem to be later than the payment that may have replaced it.
-            if payment.id in self._paid_ids or (earlier and refusals[payment.id] and not own_id(payment)):
+            if payment.id in self.paid_ids or (earlier and refusals[payment.id] and not own_id(payment)):
                 payment = replace(payment, target_id="")
             elif payment.id in alike:
                 # A claim that a known payment holds has done its job, and must not stop this payment.
                 rejection, *claims = payment.target_id.split()
-                free = [id_ for id_ in claims if not ((claim := records[id_]) and claim.reference in self._paid_ids)]
+                free = [id_ for id_ in claims if not ((claim := records[id_]) and claim.reference in self.paid_ids)]
                 payment = replace(payment, target_id=" ".join([rejection, *free]))
             judged.items.append(payment)
             judged.lines.append(number)
@@ -147,7 +146,7 @@ class _Judge:
         rejected = records.get(_text_rejection_id(payment) if own_id(payment) else payment.target_id.split()[0])
         if rejected is None or full_text(closest.record) == full_text(payment):
             return False
-        return self._resemblances.are_before(payment, rejected)
+        return self.resemblances.are_before(payment, rejected)
 
 
 def _evidence_ids(payment: Transfer, earlier: list[EarlierPayment]) -> list[str]:
@@ -198,7 +197,7 @@ async def screen(
     batches: Iterable[LineBatch],
     deadline_s: float | None,
 ) -> AsyncIterator[LineBatch]:
-    """Yield a message's batches with only the payments that are to be sent. It iterates over `batches` twice."""
+    """Yield a message's batches with only the payments that are to be sent. It reads `batches` several times."""
     if message.layout.kind != ORDER:
         for batch in batches:
             yield batch
@@ -209,8 +208,10 @@ async def screen(
     payments = chain.from_iterable(_payments_of(batch, message) for batch in batches)
     # No time zone reaches a date more than a day before UTC does.
     found = await find_earlier(client, payments, first_day - NEAR_DAYS - 1, how)
-    others = (each for each in found if not each.record.id.startswith(f"{message.record_ids[0]}:"))
-    judge = _Judge(client, message, found, _Resemblances(others, since_day), how)
+    others = [each for each in found if not each.record.id.startswith(f"{message.record_ids[0]}:")]
+    paid_ids, movements = {each.record.id for each in found}, {movement(each.record) for each in found}
+    unpaid = (each for batch in batches for each in _payments_of(batch, message) if each.id not in paid_ids)
+    judge = _Judge(client, message, paid_ids, movements, _Resemblances(others, unpaid, since_day), how)
     occurrences, today = Counter[str](), str(due_clock(message.clock).now.date())
     for batch in batches:
         claiming = [_with_record_ids(each, today, occurrences) for each in _payments_of(batch, message)]

@@ -42,7 +42,7 @@ def movement(payment: Transfer | TransferRecord) -> tuple[str, str, int | None, 
 async def find_earlier(
     client: AsyncClient, payments: Iterable[Transfer], since_day: int, how: ReadOptions
 ) -> list[EarlierPayment]:
-    """Return at least those that were booked since that day, and have a payment's own id if it has one."""
+    """Return, newest first, at least those booked since that day that have a payment's own id, if it has one."""
     movements, own_ids = set[int](), defaultdict[str, list[str]](list)
     for payment in payments:
         movements.add(hash(movement(payment)))

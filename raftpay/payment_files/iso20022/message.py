@@ -199,7 +199,7 @@ class IsoMessage:
         """Yield each payment's transfer and identifiers. Raises MessageError, possibly after the last payment."""
         yield from self._read_payments(file)
         self._check_totals()
-        if self._repeats.is_repeated():
+        if self._repeats.seen.is_repeated():
             # `_Repeats` keeps only hashes. Read the message again, to confirm the repetition and name its payments.
             file.seek(0)
             _refuse_repeated(self.layout.kind, IsoMessage(self.clock)._read_payments(file))
@@ -479,7 +479,7 @@ class _Repeats:
     """
 
     def __init__(self) -> None:
-        self._seen = SeenIds()
+        self.seen = SeenIds()
         # The identifier that all payments so far share: None before the first payment, and "" once two differ.
         self._shared_identity: str | None = None
         self._shared_count = 0
@@ -494,22 +494,19 @@ class _Repeats:
         if self._shared_identity is None or self._shared_identity == identity:
             self._shared_identity = identity
             self._shared_count += 1
-            self._seen.add((content,))
+            self.seen.add((content,))
             return
         # This is the first identifier that differs, so compare identifiers from now on. If several payments shared the
         # earlier one, it is added twice, and counts as a repeat.
         if self._shared_identity:
-            self._seen = SeenIds()
-            self._seen.add([self._shared_identity] * min(self._shared_count, 2))
+            self.seen = SeenIds()
+            self.seen.add([self._shared_identity] * min(self._shared_count, 2))
             self._shared_identity = ""
-        self._seen.add((identity,))
+        self.seen.add((identity,))
 
     @property
     def is_shared(self) -> bool:
         return bool(self._shared_identity) and self._shared_count > 1
-
-    def is_repeated(self) -> bool:
-        return self._seen.is_repeated()
 
 
 def _refuse_repeated(kind: str, payments: Iterator[tuple[Transfer, PaymentIdentifiers]]) -> None:

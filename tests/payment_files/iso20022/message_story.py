@@ -3,7 +3,8 @@
 He changes a message that he has sent, cuts it off and exports it anew, while a colleague sends it to a gateway. He
 often corrects a pain.001 by exporting the whole list again under a new MsgId, with the payments that are made already,
 up to five days later. His lists come monthly, weekly, daily or twice a day. Each story draws how his exporter writes
-ids, dates and texts. For a doubtful payment he looks in his books, and declares it as owed if it is.
+ids, dates and texts. For a doubtful payment he looks in his books, and declares it as owed if it is. Each such doubt is
+counted under its kind, and one that is of no kind in `Doubt` fails the story.
 """
 
 import asyncio
@@ -14,6 +15,7 @@ import uuid
 from collections import Counter
 from dataclasses import dataclass, field, replace
 from datetime import UTC, date, datetime, timedelta
+from enum import Enum
 from pathlib import Path
 
 from raftpay import AsyncClient
@@ -21,6 +23,7 @@ from raftpay.errors import RaftpayError
 from raftpay.model import CreateTransfers, Transfer, TransferRecord
 from raftpay.payment_files.iso20022 import pay_message
 from raftpay.payment_files.iso20022.message import message_digest
+from raftpay.payment_files.iso20022.values import own_id
 from raftpay.payment_files.register import DAY_NS
 from tests.payment_files.iso20022.messages import Payment, pacs008, pain001, valid
 from tests.payment_files.pay_judge import POOR_PAYER, Injustice, Line, Story, Told, main
@@ -28,6 +31,28 @@ from tests.payment_files.pay_judge import POOR_PAYER, Injustice, Line, Story, To
 REWORDED = " (version 2)"
 # Over all stories: the payments of orders that were meant, and those that were doubted although they were owed.
 TALLY = Counter[str]()
+
+
+class Doubt(Enum):
+    """The kinds of owed payments that may be doubted, each with two files that may as well be a correction.
+
+    In the second file, the first payment is either owed or the corrected form of the earlier file's first payment.
+    A payment is an EndToEndId or -, a text and a day of January. test_duplicates.py sends these files.
+    """
+
+    # Daily wages, or a list that is exported again on the next day.
+    SAME_TEXT = "-|wages|10", "-|wages|11"
+    # A customer's number with a second invoice, or an invoice's own id with two digits of its text swapped back.
+    SAME_ID_AND_DATE = "5001|invoice 7112|10", "5001|invoice 7121|10"
+    # Daily wages under a staff number, or an exporter that writes the day of each export into the text.
+    SAME_ID_ON_ANOTHER_DATE = "5001|wages 2026-01-10|10", "5001|wages 2026-01-11|11"
+    # A second invoice of that day, or a corrected number.
+    SAME_DATE_WITHOUT_AN_ID = "1|invoice 7112|10", "1|invoice 7121|10"
+    # Another invoice beside the reworded one, or a corrected number beside a further payment for invoice 7112.
+    SAME_DATE_BESIDE_A_REWORDED_TEXT = "1|invoice 7112|10", "1|invoice 7121|10, 2|invoice 7112 postage|10"
+    # As the last two, but the earlier file also had this payment, and did not make it. A person who has that file can
+    # tell. The ledger knows at most the exact text of a rejected payment, and one of the two texts has changed since.
+    REWORDED_AFTER_AN_UNPAID_LINE = "1|invoice 7112|10", "1|invoice 7121 reminder|10"
 
 
 def amount_of(line: Line) -> str:
@@ -56,8 +81,10 @@ class MessageStory(Story):
     start: date = field(default_factory=lambda: datetime.now(UTC).date())
     day: int = 0
     list_day: int = 0
-    # The list to which each MsgId belongs, by its digest, and how often each kind of payment of this list is meant.
+    # By the digest of each MsgId, the list to which it belongs, and the lines that all its versions had.
     lists: dict[str, int] = field(default_factory=dict)
+    exported: dict[str, set[Line]] = field(default_factory=dict)
+    # How often each kind of payment of this list is meant.
     meant_kinds: Counter[tuple[object, ...]] = field(default_factory=Counter)
     doubted: set[Line] = field(default_factory=set)
     payee_numbers: dict[Line, int] = field(default_factory=dict)
@@ -93,7 +120,7 @@ class MessageStory(Story):
         self.doubted.discard(line)
         self.renew(line)
         self.unpaid.append(line)
-        TALLY[f"meant, every {self.days_between_lists} days"] += not self.is_interbank
+        TALLY["meant"] += not self.is_interbank
 
     def kind_of(self, line: Line) -> tuple[object, ...]:
         """Lines of one kind can stand for each other."""
@@ -159,7 +186,10 @@ class MessageStory(Story):
         if self.version not in self.sent:
             self.sent.append(self.version)
         payments, message_id = [payment for _, payment in self.version], f"M{self.message_number}"
-        self.lists[message_digest("pain.001", message_id)] = self.month
+        digest = message_digest("pain.001", message_id)
+        self.lists[digest] = self.month
+        lines = {line for line, _ in self.version}
+        self.exported[digest] = self.exported.get(digest, lines) & lines
         if self.is_interbank:
             data = pacs008(*payments, message_id=message_id)
         else:
@@ -263,25 +293,41 @@ class MessageStory(Story):
             if missing[self.kind_of(line)]:
                 missing[self.kind_of(line)] -= 1
                 owed.append(number)
-                self.count_doubt(line, named)
+                TALLY[f"doubted: {self.sort_doubt(line, named).name.lower()}"] += line not in self.doubted
+                self.doubted.add(line)
             elif self.kind_paid(named)[1:] != self.kind_of(line)[1:] and self.id_style != "per payee":
                 raise Injustice(f"payment {number} was made before, but its answer names {named}")
             else:
                 self.believe_paid(line)
         return owed
 
-    def count_doubt(self, line: Line, named: TransferRecord) -> None:
-        """Count an owed payment that was doubted. The earlier one must have its text, date or id."""
-        has_same_text = named.reference.removesuffix(REWORDED) == line.forms[0]
-        has_same_id = self.id_style in ("per payee", "shared")
-        has_same_date = named.metadata["execution_date"] == self.date_of(
-            self.list_day if self.date_style == "fixed" else self.day
-        )
-        if self.id_style == "unique" or not (has_same_text or has_same_id or has_same_date):
-            raise Injustice(f"{line} is doubted, although it plainly differs from {named}")
-        sign = "the same text" if has_same_text else "the same id or date, and another text"
-        TALLY[f"doubted for {sign}, every {self.days_between_lists} days"] += line not in self.doubted
-        self.doubted.add(line)
+    def sort_doubt(self, line: Line, named: TransferRecord) -> Doubt:
+        """Return why an owed payment was doubted. Raises Injustice if it could be told from the one that is named."""
+        payment = dict(self.version)[line]
+        day = self.date_of(self.day) if self.date_style == "at once" else payment.date
+        has_same_date = named.metadata["execution_date"] == day
+        named_text = named.reference.removesuffix(REWORDED)
+        # Only a second payment in the file shows that an id is shared.
+        may_be_own = self.id_style in ("unique", "per payee") or (self.id_style == "shared" and len(self.version) == 1)
+        if may_be_own and own_id(named):
+            if own_id(named) != payment.end_to_end_id or self.id_style == "unique":
+                raise Injustice(f"{line} is doubted, although it has an id of its own, unlike {named}")
+            if named_text != line.forms[0]:
+                return Doubt.SAME_ID_AND_DATE if has_same_date else Doubt.SAME_ID_ON_ANOTHER_DATE
+        if named_text == line.forms[0]:
+            return Doubt.SAME_TEXT
+        if not has_same_date:
+            raise Injustice(f"{line} is doubted, although it has another date and other numbers than {named}")
+        texts = {each.text for other, each in self.version if self.kind_of(other)[1:4] == self.kind_of(line)[1:4]}
+        if named.reference in texts:
+            raise Injustice(f"{line} is doubted, although another line of its file repeats {named}")
+        is_beside_reworded = named_text in {text.removesuffix(REWORDED) for text in texts}
+        digest = named.id.split(":")[2]
+        if self.lists[digest] != self.month or line not in self.exported[digest]:
+            return Doubt.SAME_DATE_BESIDE_A_REWORDED_TEXT if is_beside_reworded else Doubt.SAME_DATE_WITHOUT_AN_ID
+        if not is_beside_reworded and len(line.forms) == 1:
+            raise Injustice(f"{line} is doubted, although it stood beside {named} with this very text")
+        return Doubt.REWORDED_AFTER_AN_UNPAID_LINE
 
     def refused(self, reason: str, told: Told) -> bool:
         if reason == "DU01":

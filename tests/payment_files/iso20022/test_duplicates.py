@@ -8,6 +8,7 @@ from raftpay.model import Transfer
 from tests.conftest import own_cluster
 from tests.harness.tables import table
 from tests.payment_files.iso20022 import back_office
+from tests.payment_files.iso20022.message_story import Doubt
 from tests.payment_files.iso20022.messages import pacs004, pain001, statuses, valid
 
 cluster = own_cluster
@@ -73,6 +74,14 @@ def reason(office):
         "no id and a number beyond the reference": (f"-|{'x' * 140}1|10", f"-|{'x' * 140}2|11", "ACSC"),
         "one more of equal payments": ("-|rent|10, -|rent|10", "-|rent|10, -|rent|10, -|rent|10", "NARR NARR ACSC"),
         "another text hides no equal payment": ("-|garage|10", "-|flat|10, -|garage|10", "NARR NARR"),
+        "another invoice behind the paid one": ("1|No 3|10", "1|No 3|10, 2|No 7|10", "NARR ACSC"),
+        "another invoice before the paid one": ("-|No 3|10", "-|No 7|10, -|No 3|10", "ACSC NARR"),
+        "a shared id and a list that has grown": ("ALL|No 3|10", "ALL|No 7|10, ALL|No 3|10", "ACSC NARR"),
+        "only one of two invoices is repeated": ("1|No 3|10, 2|No 4|10", "1|No 3|10, 2|No 7|10", "NARR NARR"),
+        "only one of two equal payments is repeated": ("-|No 3|10, -|No 3|10", "-|No 3|10, -|No 7|10", "NARR NARR"),
+        "the text is repeated for another date": ("-|No 3|10", "-|No 3|20, -|No 7|10", "ACSC NARR"),
+        "the text is repeated under a new id": ("-|No 3|10", "E2|No 3|10, -|No 7|10", "ACSC NARR"),
+        "a repeated text beside its reworded form": ("-|No 3|10", "-|No 3|10, -|No 3 v2|10", "NARR NARR"),
     },
 )
 def test_the_table_decides_and_each_order_keeps_its_answer(office, first, second, expected):
@@ -81,6 +90,24 @@ def test_the_table_decides_and_each_order_keeps_its_answer(office, first, second
 
     assert [answers(office, each) for each in (orders[1], *orders)] == [expected, paid, expected]
     assert office.received() == 1000 * (paid + expected).count("ACSC")
+
+
+@pytest.mark.parametrize("kind", Doubt, ids=lambda kind: kind.name.lower())
+def test_files_that_may_be_a_correction_pay_nothing_again(office, kind):
+    first, second = kind.value
+    office.post(order(office, first, "M1"))
+
+    assert (set(answers(office, order(office, second, "M2")).split()), office.received()) == ({"NARR"}, 1000)
+
+
+def test_a_payment_that_its_own_message_has_made_repeats_no_other(office):
+    first = pain001(
+        office.payment("1", text="No 3"), office.payment("2", text="No 7", date="2099-01-05"), message_id="M1"
+    )
+    assert office.post(first)[0].state == "pending"
+    assert answers(office, order(office, "1|No 3|5, 2|No 3|5", "M2")) == "NARR ACSC"
+
+    assert (answers(office, first.replace(b"2099", b"2026")), office.received()) == ("ACSC NARR", 2000)
 
 
 @pytest.mark.parametrize("change", ["amount", "creditor", "debtor"])
