@@ -10,6 +10,7 @@ from collections.abc import Callable
 import pytest
 
 from raftpay import (
+    Account,
     AsyncClient,
     Client,
     ClientError,
@@ -17,6 +18,7 @@ from raftpay import (
     NotCommitted,
     OutcomeUnknown,
     Rejected,
+    Transaction,
     Transfer,
 )
 from tests.client.background import background, client_threads, transfer
@@ -35,19 +37,61 @@ def test_a_call_blocks_until_its_results_are_there() -> None:
         assert client.create_transfer(transfer("t3")).is_ok
 
 
-def test_a_subclass_sees_single_transfers_in_its_create_transfers() -> None:
-    seen = []
+DERIVED_WRITES = {
+    "create_account": lambda client: client.create_account(Account("new", "EUR")),
+    "create an account": lambda client: client.create(request=Account("new", "EUR")),
+    "create_transfer": lambda client: client.create_transfer(Transfer("new", "a", "b", 1)),
+    "create a transfer": lambda client: client.create(Transfer("new", "a", "b", 1)),
+    "hold": lambda client: client.hold(id="new", debit_account="a", credit_account="b", amount=1, timeout_s=0),
+    "capture": lambda client: client.capture("new", "held"),
+    "void": lambda client: client.void("new", "held"),
+    "refund": lambda client: client.refund("new", "paid"),
+    "create_transaction": lambda client: client.create_transaction(Transaction("new", [Transfer("", "a", "b", 1)])),
+    "create a transaction": lambda client: client.create(Transaction("new", [Transfer("", "a", "b", 1)])),
+    "reverse_transaction": lambda client: client.reverse_transaction("new", "sale"),
+    "close_account": lambda client: client.close_account("new", "a", credit_account="b"),
+}
 
-    class Audited(Client):
-        def create_transfers(self, transfers, **options):
-            seen.extend(one.id for one in transfers)
-            return super().create_transfers(transfers, **options)
 
-    with background() as peer, Audited([peer.node.address]) as client:
-        client.create_transfer(transfer("t1"))
-        client.create(transfer("t2"))
+def interrupt_after_lists(monkeypatch, seen):
+    """Override the methods for lists, as a subclass would. Each notes its ids, and is interrupted once it has ended."""
 
-    assert seen == ["t1", "t2"]
+    def override(name):
+        original = getattr(Client, name)
+
+        def create(client, items, **options):
+            original(client, items, **options)
+            seen.extend(item.id for item in items)
+            raise KeyboardInterrupt
+
+        monkeypatch.setattr(Client, name, create)
+
+    for name in ("create_accounts", "create_transfers", "create_transactions"):
+        override(name)
+
+
+@pytest.mark.parametrize("write", DERIVED_WRITES.values(), ids=DERIVED_WRITES)
+def test_a_derived_write_calls_the_method_for_lists_and_stays_in_doubt_if_interrupted(raftpay_memory, write) -> None:
+    client, seen = raftpay_memory, []
+    client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        interrupt_after_lists(monkeypatch, seen)
+        with pytest.raises(KeyboardInterrupt):
+            write(client)
+
+    assert seen == ["new"]
+    client.refuse_next_request()
+    with pytest.raises(OutcomeUnknown):
+        write(client)
+
+
+@pytest.mark.usefixtures("processes")
+def test_importing_the_client_leaves_out_the_modules_of_reports() -> None:
+    program = "import sys; from raftpay import Client; Client; print(*sys.modules)"
+
+    modules = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
+
+    assert {"raftpay.client.statement", "raftpay.client.period_sums"}.isdisjoint(modules)
 
 
 def test_no_method_passes_for_a_coroutine_function_with_mocks() -> None:

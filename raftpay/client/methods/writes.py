@@ -195,11 +195,10 @@ class WriteMethods(ClientCore):
         wait_for_backup: bool = False,
     ) -> Outcome[CreateAccountResult | CreateTransferResult]:
         """Send one account, transfer or transaction, such as one that `from_json` has read from your outbox."""
+        if isinstance(request, Account) and wait_for_backup:
+            return (await self._create_backed_up_account(request, deadline_s, sent_before=sent_before))[0]
         if isinstance(request, Account):
-            outcomes = await self._create(
-                self.account_creation, [request], deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
-            )
-            return outcomes[0]
+            return await self.create_account(request, deadline_s=deadline_s, sent_before=sent_before)
         if isinstance(request, Transaction):
             return await self.create_transaction(
                 request, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
@@ -270,6 +269,11 @@ class WriteMethods(ClientCore):
         if wait_for_backup:
             return self._create_backed_up(creation, items, deadline_s, sent_before=sent_before)
         return creation.create(items, deadline_s, sent_before=sent_before)
+
+    async def _create_backed_up_account(
+        self, account: Account, deadline_s: float | None, *, sent_before: bool
+    ) -> Outcomes[CreateAccountResult]:
+        return await self._create_backed_up(self.account_creation, [account], deadline_s, sent_before=sent_before)
 
     async def _create_backed_up[Item: Creatable, ResultKind: Result](
         self,
