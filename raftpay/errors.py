@@ -2,7 +2,7 @@
 
 RaftpayError
 ├── ConfigError              an unusable TOML file, option or environment variable
-├── QueryError               an SQL query that cannot be answered
+├── QueryError               an SQL query or a statement that cannot be answered
 ├── LedgerClosedError        the ledger is read-only until somebody opens it
 ├── LocalClusterError        the local cluster: a node process died, none runs, or another supervisor has it
 ├── StorageError             the disk, or the data on it
@@ -27,6 +27,8 @@ RaftpayError
 │   └── EngineStoppedError   the engine met a fatal error
 │       └── EntryFailedError  applying a committed entry raised an exception
 ├── Refused                  the ledger refused an item, and `raise_for_refusal` was called
+├── OutboxError              the outbox is used or set up wrongly
+│   └── IdTaken              it has a different request under this id
 ├── WebhookError             a webhook request is not genuine, or cannot be read
 └── ClientError              what a caller of the client library sees
     ├── NotCommitted         this call had no effect: safe to send again
@@ -54,7 +56,7 @@ class NoClusterError(ConfigError):
 
 
 class QueryError(RaftpayError):
-    """An SQL query cannot be answered, or tries to do more than read. Nothing was read or changed."""
+    """The lines of a statement do not add up, or an SQL query cannot be answered. Nothing was changed."""
 
 
 class LocalClusterError(RaftpayError):
@@ -219,6 +221,14 @@ class Refused(RaftpayError):
         super().__init__(message)
         self.outcome = outcome
         self.position = position
+
+
+class OutboxError(RaftpayError):
+    """The outbox is used or set up wrongly. The message says what to correct."""
+
+
+class IdTaken(OutboxError):
+    """The outbox has a different request under this id. Nothing was added, and the first request stands."""
 
 
 class WebhookError(RaftpayError):

@@ -11,13 +11,14 @@ from raftpay import (
     AccountFlag,
     OperatorAction,
     Outcome,
-    RaftpayError,
     Transaction,
     Transfer,
     TransferFlag,
     from_json,
     to_json,
 )
+from raftpay.errors import IdTaken as IdTaken
+from raftpay.errors import OutboxError as OutboxError
 from raftpay.model.fields import is_id
 from raftpay.model.freezes import operate_complaint
 from raftpay.model.types import ID_LENGTH_MAX, FreezeOnly
@@ -29,14 +30,6 @@ BACKLOG_S_MAX: Final = 60
 # The results of entries that were given up after a loss: one that was still waiting, and one that was done.
 GIVEN_UP: Final = "given_up"
 LOST: Final = "lost"
-
-
-class OutboxError(RaftpayError):
-    """The outbox is used or set up wrongly. The message says what to correct."""
-
-
-class IdTaken(OutboxError):
-    """The outbox has a different request under this id. Nothing was added, and the first request stands."""
 
 
 class Freeze(Struct, frozen=True, omit_defaults=True):

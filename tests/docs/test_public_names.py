@@ -1,5 +1,6 @@
 """The reference names all that is public, even where it leaves the details to `--help`, openapi.json or a docstring."""
 
+import builtins
 import re
 
 import pytest
@@ -26,3 +27,13 @@ def test_a_page_has_each_name_as_code_or_as_a_heading(page: str) -> None:
 
     assert NAMES_BY_PAGE[page]
     assert [name for name in NAMES_BY_PAGE[page] if name not in listed] == []
+
+
+def test_each_error_that_the_python_reference_names_can_be_imported_from_raftpay() -> None:
+    words = set(re.findall(r"\w+", (ROOT / "docs/reference/python.md").read_text()))
+    kinds = [raftpay.RaftpayError]
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    errors = {word for word in words if word.endswith("Error")} | (words & {kind.__name__ for kind in kinds})
+
+    assert errors - set(dir(builtins)) - set(raftpay.__all__) == set()

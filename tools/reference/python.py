@@ -59,7 +59,7 @@ def blocks() -> Iterator[str]:
     yield from _outbox()
     yield "## raftpay.webhooks"
     yield from _function(webhooks.verify, "verify")
-    yield from (*_class(webhooks.WebhookEvent), *_class(webhooks.WebhookError))
+    yield from _class(webhooks.WebhookEvent)
     yield "## raftpay.testing"
     yield from _class(testing.InMemoryClient, omitted=frozenset(dir(raftpay.Client)))
     yield from _class(
@@ -96,8 +96,6 @@ def _outbox() -> Iterator[str]:
         outbox.Health,
         outbox.CheckReport,
         outbox.Difference,
-        outbox.OutboxError,
-        outbox.IdTaken,
     ):
         yield from _class(kind)
 
