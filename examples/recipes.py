@@ -6,7 +6,8 @@ docs/develop/recipes.md says what each cannot do.
 import hashlib
 import json
 from collections.abc import Iterable, Mapping
-from datetime import date, timedelta
+from datetime import date, timedelta, timezone
+from itertools import batched
 from typing import Any
 
 from msgspec.structs import replace
@@ -24,6 +25,7 @@ from raftpay import (
     Transfer,
     TransferFlag,
     new_id,
+    to_datetime,
 )
 from raftpay.testing import InMemoryClient
 
@@ -67,8 +69,10 @@ def within_limit(payment: Transfer, *, limit: int, window_s: int) -> Transaction
     """
     counter = f"spent:{payment.debit_account}"
     count = Transfer.hold("", "spent", counter, amount_to_count(payment), timeout_s=window_s)
+    # Beside a voided hold, `post_transaction` captures nothing, and so cannot make the amount count for ever.
+    guard = [Transfer.hold("", "spent", counter, 0, timeout_s=0), Transfer.void("", f"{payment.id}:limit/2")]
     return Transaction(
-        f"{payment.id}:limit", [payment, count], [Condition(counter, balance_max=limit, with_holds=True)]
+        f"{payment.id}:limit", [payment, count, *guard], [Condition(counter, balance_max=limit, with_holds=True)]
     )
 
 
@@ -85,33 +89,50 @@ def pay_within_limit(client: Client, payment: Transfer, *, period: str, limit: i
 
 
 def amount_to_count(payment: Transfer) -> int:
-    if payment.amount is None or payment.target_id:
-        raise ValueError(f"found {payment.id} with a target or without an amount, expected a new transfer or hold")
+    if payment.flags & TransferFlag.PENDING:
+        raise ValueError(f"found the hold {payment.id}, which could be raised later: limit its capture instead")
+    is_other_kind = payment.target_id and not payment.flags & TransferFlag.POST_PENDING
+    if is_other_kind or payment.amount is None or not payment.debit_account:
+        raise ValueError(f"found {payment.id}, expected a payment or a capture with its debit account and amount")
     return payment.amount
 
 
 # ---- undoing many payments
 
 
-def reversals(payment_ids: Iterable[str], *, attempt: int = 1) -> list[Transfer]:
-    """Return requests that send back what is left of each payment. No attempt can send back more than was paid."""
-    flags = TransferFlag.REVERSAL | TransferFlag.TAKE_REST
-    return [Transfer(f"undo{attempt}-{id_}", "", "", None, flags=flags, target_id=id_) for id_ in payment_ids]
+def reversals(client: Client, payment_ids: Iterable[str], *, attempt: int = 1) -> list[Transfer]:
+    """Return requests that send back what is left of each payment. No attempt can send back more than was paid.
+
+    Refunds among the ids are skipped, because undoing one would charge the payer again.
+    """
+    requests, flags = [], TransferFlag.REVERSAL | TransferFlag.TAKE_REST
+    for ids in batched(payment_ids, 1000, strict=False):
+        for id_, paid in zip(ids, client.lookup_transfers(ids), strict=True):
+            if paid is None or not paid.flags & TransferFlag.REVERSAL:
+                # The payment's id may already have the greatest length that an id can have.
+                short_id = hashlib.sha256(id_.encode()).hexdigest()[:32]
+                requests.append(Transfer(f"undo{attempt}-{short_id}", "", "", None, flags=flags, target_id=id_))
+    return requests
 
 
 # ---- a migration beside a live service
 
 
-def as_imported(rows: Iterable[Account | Transfer], *, after: int) -> list[Account | Transfer]:
+def as_imported(client: Client, rows: Iterable[Account | Transfer], *, after: int) -> list[Account | Transfer]:
     """Return the old system's new rows as an import, whose times ascend from `after`, the last time of the one before.
 
     A row that was committed late gets a later time than its own. That can overdraw an account for a moment, so the
-    transfers are forced.
+    payments are forced. If that time is on a later day of the ledger, the payment gets its own day as the value date.
     """
+    zone = timezone(timedelta(minutes=client.period().offset_minutes))
     imported = []
     for row in sorted(rows, key=lambda row: (row.timestamp, isinstance(row, Transfer))):
         after = max(after + 1, row.timestamp)
-        flags = AccountFlag.IMPORTED if isinstance(row, Account) else TransferFlag.IMPORTED | TransferFlag.FORCED
+        if isinstance(row, Transfer) and not row.flags & (TransferFlag.PENDING | TransferFlag.VOID_PENDING):
+            day, booked = (to_datetime(time).astimezone(zone).date() for time in (row.timestamp, after))
+            value_date = row.value_date or (day if day < booked else None)
+            row = replace(row, flags=row.flags | TransferFlag.FORCED, value_date=value_date)
+        flags = AccountFlag.IMPORTED if isinstance(row, Account) else TransferFlag.IMPORTED
         imported.append(replace(row, timestamp=after, flags=row.flags | flags))
     return imported
 

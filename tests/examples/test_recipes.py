@@ -106,8 +106,34 @@ def test_a_payment_that_was_made_as_a_transaction_of_its_own_id_is_not_made_agai
 
 
 def test_a_payment_of_an_unknown_amount_cannot_be_limited():
-    with pytest.raises(ValueError, match="expected a new transfer or hold"):
+    with pytest.raises(ValueError, match="expected a payment or a capture"):
         limited("a", None)
+
+
+def test_a_hold_counts_when_it_is_captured_because_it_can_be_raised(client):
+    def capture(id_, amount):
+        payment = Transfer(id_, "ann", "shop", amount, flags=TransferFlag.POST_PENDING, target_id="room")
+        return client.create(recipes.within_limit(payment, limit=1000, window_s=86_400)).is_ok
+
+    room = Transfer.hold("room", "ann", "shop", 900, timeout_s=0)
+    with pytest.raises(ValueError, match="limit its capture"):
+        recipes.within_limit(room, limit=1000, window_s=86_400)
+    with pytest.raises(ValueError, match="limit its capture"):
+        recipes.pay_within_limit(client, room, period="01", limit=1000)
+    assert client.create_transfers(
+        [room, Transfer("more", "", "", 90_000, flags=TransferFlag.ADJUST, target_id="room")]
+    )
+
+    assert [capture("all", 90_000), capture("part", 1000), client.create(limited("a", 1)).is_ok] == [False, True, False]
+
+
+def test_posting_a_limited_payments_transaction_does_not_take_the_allowance_for_ever(client):
+    assert client.create(limited("a", 1000))
+
+    assert not client.post_transaction("posted", "a:limit")
+
+    client.advance(86_401)
+    assert client.create(limited("b", 1000))
 
 
 def test_a_late_payment_counts_against_its_own_period(client):
@@ -128,14 +154,46 @@ def test_reversals_allow_for_refunds_and_send_nothing_back_twice(client):
     client.operate(OperatorAction.FREEZE, "fees")
 
     for _ in range(2):
-        outcomes = client.create_transfers(recipes.reversals(payees))
+        outcomes = client.create_transfers(recipes.reversals(client, [*payees, "r1", "r2"]))
         refusals = {position: (outcome.reason or outcome.result).wire_name for position, outcome in outcomes.refused()}
         assert refusals == {2: "exceeds_reversible_amount", 3: "debit_account_frozen"}
     client.operate(OperatorAction.UNFREEZE, "fees")
-    outcomes = client.create_transfers(recipes.reversals(payees, attempt=2))
+    outcomes = client.create_transfers(recipes.reversals(client, payees, attempt=2))
 
     assert [outcome.is_ok for outcome in outcomes] == [False, False, False, True]
     assert balances(client, "ann", "shop", "fees") == [0, 0, 0]
+
+
+def test_reversals_take_the_longest_ids_and_report_unknown_ones(client):
+    ids = [letter.rjust(64, "x") for letter in "abc"]
+    assert client.create_transfers([Transfer(id_, "ann", "shop", 100) for id_ in ids[:2]])
+
+    outcomes = client.create_transfers(recipes.reversals(client, ids))
+
+    assert [outcome.result.wire_name for outcome in outcomes] == ["created", "created", "reversed_transfer_not_found"]
+    assert balances(client, "ann") == [0]
+
+
+@pytest.mark.parametrize("offset_minutes", [0, 60, -300])
+def test_a_row_that_is_imported_late_counts_for_its_own_day(offset_minutes):
+    midnight = (1_704_067_200 - offset_minutes * 60) * 10**9
+    early = [
+        *(Account(name, "EUR", timestamp=midnight - 9) for name in "ab"),
+        Transfer("new", "a", "b", 3, timestamp=midnight),
+    ]
+    late = [
+        Transfer("old", "a", "b", 50, timestamp=midnight - 3),
+        Transfer("held", "a", "b", 7, flags=TransferFlag.PENDING, timestamp=midnight - 2),
+        Transfer("dated", "a", "b", 100, timestamp=midnight - 1, value_date=date(2023, 11, 30)),
+    ]
+    with InMemoryClient() as client:
+        client.set_day_offset(offset_minutes)
+        for rows, after in ((early, 0), (late, midnight)):
+            for row in recipes.as_imported(client, rows, after=after):
+                client.create(row).raise_for_refusal()
+
+        december = client.statement("b", first_day=date(2023, 12, 1), last_day=date(2023, 12, 31))
+    assert [line.transfer.id for line in december.lines] == ["old"]
 
 
 def test_a_migration_takes_rows_with_equal_times_and_rows_that_were_committed_late():
@@ -151,7 +209,7 @@ def test_a_migration_takes_rows_with_equal_times_and_rows_that_were_committed_la
     times = [0]
     with InMemoryClient() as client:
         for rows in rounds:
-            for row in recipes.as_imported(rows, after=times[-1]):
+            for row in recipes.as_imported(client, rows, after=times[-1]):
                 assert client.create(row)
                 times.append(row.timestamp)
 
@@ -163,8 +221,8 @@ def test_a_migration_takes_rows_with_equal_times_and_rows_that_were_committed_la
 def test_the_refusal_of_an_import_says_that_an_ordinary_account_or_payment_has_shut_it_out():
     noon = 1_704_110_400 * 10**9
     rows = [*(Account(name, "EUR", timestamp=noon) for name in "abc"), Transfer("old", "a", "b", 1, timestamp=noon)]
-    *accounts, shut_out, payment = recipes.as_imported(rows, after=0)
     with InMemoryClient() as client:
+        *accounts, shut_out, payment = recipes.as_imported(client, rows, after=0)
         assert client.create_accounts(accounts)
         assert client.create(Account("fees", "EUR"))
         assert client.create(Transfer("live", "a", "b", 1))

@@ -205,14 +205,16 @@ def test_a_node_that_refuses_to_start_is_rebuilt(site):
 
 def test_a_wrong_payment_is_found_and_reversed(site):
     site.pay("wrong")
-    run("raftpay account freeze bank")
+    run("raftpay transfer --reverse wrong 0.01 --id support")
+    run("raftpay account freeze bank --only debits")
     run("raftpay check")
     period = {"2026-01-31T09:00Z": "2000-01-01T00:00Z", "2026-01-31T09:05Z": "2200-01-01T00:00Z"}
 
     (listing,) = lines_of(block("list-wrong-payments"), DIR=site.data("n1"), **period)
-    assert "wrong,operator" in run(listing)
+    listed = run(listing)
+    assert ("wrong,operator" in listed, "support" in listed) == (True, False)
+    run(*lines_of(block("reverse-payment"), ID="wrong"))
     run("raftpay account unfreeze bank")
-    run("raftpay transfer --reverse wrong --id undo-wrong")
 
     site.check_books()
     with connect() as client:
