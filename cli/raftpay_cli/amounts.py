@@ -14,6 +14,7 @@ import click
 
 from raftpay.model import money
 from raftpay.model.money.units import FIXED, NO_UNITS, Units, decimals_of
+from raftpay.model.records import TransferRecord
 from raftpay.model.types import AMOUNT_MAX
 lazy from raftpay.model.money import notation
 
@@ -105,6 +106,11 @@ def normalize_currency_argument(_context: object, _parameter: object, text: str 
 def format_amount(amount: int, currency: str) -> str:
     """Format minor units as a decimal number without the currency, such as "12.34"."""
     return money.format(amount, currency, exponent=decimals(currency))
+
+
+def current_amount(record: TransferRecord) -> int:
+    """Return a transfer's amount, or that of a hold after any adjustments. A node of 0.14.0 gives only the first."""
+    return record.amount if record.last_amount is None else record.last_amount
 
 
 def format_money(amount: int, currency: str) -> str:

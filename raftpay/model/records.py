@@ -127,8 +127,8 @@ class TransferRecord(Struct, frozen=True, gc=False):
 
     Lookups by id fill in the following fields. `open_holds` and `account_activity` do so for holds. Elsewhere they are
     None, and `==` ignores them.
-    captured, remaining: what a hold's posts have moved, and what the hold still reserves. `amount` keeps its original
-    value.
+    captured, remaining: what a hold's posts have moved, and what the hold still reserves.
+    last_amount: a hold's amount after any adjustments. `amount` keeps its original value.
     expires_at: when a hold expires, in nanoseconds since the epoch. 0 means never.
     refunded: what the transfer's reversals have sent back, minus any of those refunds that were reversed in turn.
     """
@@ -154,6 +154,7 @@ class TransferRecord(Struct, frozen=True, gc=False):
     remaining: int | None = None
     expires_at: int | None = None
     refunded: int | None = None
+    last_amount: int | None = None
 
     def __hash__(self) -> int:
         return hash(self.id)

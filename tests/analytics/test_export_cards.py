@@ -64,6 +64,9 @@ def test_the_views_agree_with_lookups(sealed):
         (one.id, one.pending_status, one.amount, one.captured, one.remaining, one.expires_at or None)
         for one in pair.ledger.lookup_transfers(HOLDS)
     ]
+    assert rows("SELECT last_amount FROM holds ORDER BY id") == [
+        (one.last_amount,) for one in pair.ledger.lookup_transfers(HOLDS)
+    ]
     assert rows("SELECT id, hold_total FROM hold_steps WHERE hold_id = 'open' AND NOT is_successor ORDER BY row") == [
         ("open", 100),
         ("more", 150),

@@ -168,6 +168,23 @@ def test_lookups_and_lists_tell_how_far_a_hold_has_come(sale, web):
     assert web("GET", "/v1/holds?account=nobody").status == 404
 
 
+@pytest.mark.parametrize("amount", ["0.00", "0.07", "0.25"])
+def test_a_changed_hold_shows_its_last_amount_after_it_has_ended(client, sale, web, amount):
+    hold = f"{sale}-room"
+    leg = Transfer.hold(hold, sale, "shop", 10, timeout_s=0, reference=hold)
+    assert client.create_transaction(Transaction(f"{sale}-booking", [leg]))
+    run("transfer", f"--adjust={hold}", amount, f"--id={sale}-change")
+    assert client.void(f"{sale}-left", hold)
+
+    search, story = run("search", f"--reference={hold}"), run("transfer", "show", "--story", hold)
+
+    assert f"shop {amount} EUR voided" in " ".join(search.split())
+    assert "shop 0.10 EUR voided" in " ".join(story.split())
+    assert f"amount {amount} EUR placed for 0.10 EUR" in " ".join(run("transfer", "show", hold).split())
+    assert f"shop {amount} EUR hold" in " ".join(run("transaction", "show", f"{sale}-booking").split())
+    assert web.get(f"/v1/holds/{hold}")["last_amount"] == str(int(amount[2:]))
+
+
 def test_the_command_line_tells_the_whole_hold_in_a_search_and_a_story(sale):
     hold = f"{sale}-stay"
     run("transfer", sale, "shop", "0.10", "--pending", f"--id={hold}", f"--reference={hold}")

@@ -56,23 +56,24 @@ def test_the_activity_has_a_hold_once_and_in_its_present_state(send):
     first = send("GET", "/v1/accounts/w:ann/activity?limit=3")
     rest = send("GET", f"/v1/accounts/w:ann/activity?cursor={first['next']}")
 
-    keys = "kind", "amount", "counterparty", "transaction_id", "balance", "state", "held"
+    keys = "kind", "amount", "change", "counterparty", "transaction_id", "balance", "state", "held"
     assert [tuple(map(line.get, keys)) for line in first["items"] + rest["items"]] == [
-        ("payment", "-700", "w:shop", "order", "49300", "", "0"),
-        ("hold", "-25000", "w:shop", "", "50000", "pending", "25000"),
-        ("payment", "50000", "bank", "", "50000", "", "0"),
+        ("payment", "-700", "-700", "w:shop", "order", "49300", "", "0"),
+        ("hold", "-25000", "0", "w:shop", "", "50000", "pending", "25000"),
+        ("payment", "50000", "50000", "bank", "", "50000", "", "0"),
     ]
     assert send("GET", "/v1/accounts/w:ann/activity?holds_only=true")["items"] == rest["items"][:1]
     assert [send("GET", f"/v1/accounts/{id_}/activity").status for id_ in ("w:nobody", "bank")] == [404, 403]
 
 
 def test_history_shows_the_same_lines(run):
-    _, *rows = csv.reader(io.StringIO(run("history", "w:ann", "--format", "csv")))
+    rows = csv.DictReader(io.StringIO(run("history", "w:ann", "--format", "csv")))
 
-    assert [row[3:7] for row in rows] == [
-        ["", "7.00", "", "493.00"],
-        ["pending", "250.00", "", "500.00"],
-        ["", "", "500.00", "500.00"],
+    keys = "kind", "out", "in", "balance", "hold_amount", "held_out", "held_in"
+    assert [[row[key] for key in keys] for row in rows] == [
+        ["", "7.00", "", "493.00", "", "", ""],
+        ["pending", "", "", "500.00", "250.00", "250.00", ""],
+        ["", "", "500.00", "500.00", "", "", ""],
     ]
     holds = run("history", "w:ann", "--holds")
     assert ("250.00 held" in holds, "top-up" in holds) == (True, False)

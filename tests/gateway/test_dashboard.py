@@ -778,6 +778,7 @@ def test_an_adjusted_hold_is_shown_as_it_is_now_however_many_payments_follow(bus
     last = ledger(page, account="z:guest", **{"from": today})[-1]
     assert (last[1], last[4], last[-2]) == ("room", "hold, open", "(-250.00)")
     assert business("POST", "/v1/holds/room/void", {}, Idempotency_Key="left").status == 201
+    assert ledger(page, search="room")[0][-1] == "250.00 EUR"
 
 
 def test_an_open_month_begins_with_the_balance_at_which_the_closed_one_ends(business, page):

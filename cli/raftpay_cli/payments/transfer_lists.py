@@ -22,7 +22,7 @@ from raftpay.client import Client
 from raftpay.model import QUERY_LIMIT_MAX, HoldsQuery, TransferFlag, TransferQuery, TransferRecord
 from raftpay.model.records import ActivityLine, ActivityQuery, BalanceRecord
 from raftpay.payment_files.csv_writer import csv_of_rows
-from raftpay_cli.amounts import format_amount, format_money
+from raftpay_cli.amounts import current_amount, format_amount, format_money
 from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger_client import fetch_up_to, open_client, record_json, report_limit, report_not_found
@@ -66,6 +66,7 @@ def _holds_table(records: list[TransferRecord]) -> Table:
 
 HISTORY_LIMIT: Final = 50
 _CSV_PAGE_ROWS: Final = 256
+_HOLD_COLUMNS: Final = ("hold_amount", "held_out", "held_in")
 _CSV_COLUMNS: Final = ("time", "transfer", "with", "kind", "out", "in", "balance", "reference", "currency")
 _LINE_KEYS: Final = ("kind", "amount", "change", "counterparty", "transaction_id", "balance", "state", "held")
 _LOOKUP_IDS: Final = 256
@@ -100,6 +101,8 @@ def history(
     """Show the payments and holds of ACCOUNT, each with the balance after it.
 
     A hold is one line, in its present state. It does not change the balance, and each capture has a line of its own.
+    In CSV, `out` and `in` have only money that moved. A hold has its last amount in `hold_amount`, and what it still
+    reserves in `held_out` or `held_in`.
     """
     if is_csv and settings.is_json:
         raise click.UsageError("--json and --format csv cannot be combined")
@@ -118,11 +121,8 @@ def history(
             return report_not_found("account", account_id, settings)
         if is_csv:
             all_lines = client.iter_account_activity(msgspec.structs.replace(query, limit=QUERY_LIMIT_MAX))
-            rows = (
-                [format_time(line.transfer.timestamp), *_history_cells(line), line.transfer.currency]
-                for line in islice(all_lines, limit)
-            )
-            emit_csv(_CSV_COLUMNS, map(csv_of_rows, batched(rows, _CSV_PAGE_ROWS, strict=False)))
+            pages = batched(map(_csv_row, islice(all_lines, limit)), _CSV_PAGE_ROWS, strict=False)
+            emit_csv(_CSV_COLUMNS + _HOLD_COLUMNS, map(csv_of_rows, pages))
             # Any line that is left was cut off by --limit.
             if next(all_lines, None):
                 say(_MORE_NOTICE.format(limit))
@@ -165,6 +165,17 @@ def _history_table(lines: list[ActivityLine]) -> Table:
             kind += f", {format_amount(line.held, line.transfer.currency)} held"
         shown.add_row(format_time_s(line.transfer.timestamp), id_, counterparty, kind, *rest)
     return shown
+
+
+def _csv_row(line: ActivityLine) -> list[str]:
+    currency = line.transfer.currency
+    id_, counterparty, kind, out, in_, *rest = _history_cells(line)
+    of_hold = ["", "", ""]
+    if line.state:
+        held = format_amount(line.held, currency)
+        of_hold = [out, held, ""] if line.is_debit else [in_, "", held]
+        out = in_ = ""
+    return [format_time(line.transfer.timestamp), id_, counterparty, kind, out, in_, *rest, currency, *of_hold]
 
 
 def _history_cells(line: ActivityLine) -> list[str]:
@@ -235,9 +246,10 @@ def search(
 
 
 def _with_current_holds(client: Client, records: list[TransferRecord]) -> list[TransferRecord]:
-    """Replace the rows of each hold by one record with its captured and remaining amounts, which only a lookup has."""
+    """Replace the rows of each hold by one record with its last, captured and remaining amounts, from a lookup."""
     hold_ids = {record.hold_id for record in records if record.pending_status}
-    holds = {hold.id: hold for hold in client.lookup_transfers(list(hold_ids)) if hold is not None}
+    found = filter(None, client.lookup_transfers(list(hold_ids)))
+    holds = {hold.id: msgspec.structs.replace(hold, amount=current_amount(hold)) for hold in found}
     # Several rows of one hold become one result.
     by_id = {}
     for record in records:

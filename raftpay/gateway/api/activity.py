@@ -27,6 +27,7 @@ class ActivityLineView(Struct, gc=False):
     amount: Annotated[
         str, Meta(description="Negative for a debit. A hold has its total after adjustments, and changes no balance.")
     ]
+    change: Annotated[str, Meta(description="What the line did to the balance, so 0 for a hold. Add these up.")]
     counterparty: str
     transaction_id: Annotated[str, Meta(description="Of which it is a leg, or empty.")]
     balance: Annotated[str, Meta(description="Posted credits less posted debits, after this line.")]
@@ -37,10 +38,11 @@ class ActivityLineView(Struct, gc=False):
 
 def _view(line: ActivityLine, units: Units) -> ActivityLineView:
     # The properties of a line are mostly avoided, because each call takes time.
-    transfer = line.transfer
+    transfer, amount = line.transfer, str(line.amount)
     return ActivityLineView(
         line.kind if transfer.flags else "payment",
-        str(line.amount),
+        amount,
+        "0" if transfer.pending_status else amount,
         transfer.credit_account if line.is_debit else transfer.debit_account,
         transfer.transaction_id,
         str(line.credits_posted - line.debits_posted),

@@ -23,9 +23,10 @@ export function kindOf(one) {
   return Object.entries(kinds).find(([flag]) => has(one, flag))?.[1] ?? "transfer";
 }
 
-// An open hold may have been adjusted since it was placed.
+// A hold may have been adjusted since it was placed. A node of 0.14.0 sends no `last_amount`.
 function sumOf(one) {
   if (has(one, "adjust")) return one.hold_total ?? "0";
+  if (one.last_amount) return one.last_amount;
   return one.pending_status === "pending" && one.remaining ? String(BigInt(one.captured) + BigInt(one.remaining)) : one.amount;
 }
 

@@ -51,7 +51,7 @@ from raftpay.support.wire.rpc import RpcResponse
 from raftpay_lab.sim.checks.invariants import CommittedEntry
 from raftpay_lab.sim.trace import SimTrace
 
-_STATUS: Final = ("pending_status", "captured", "remaining", "expires_at", "refunded")
+_STATUS: Final = ("pending_status", "captured", "remaining", "expires_at", "refunded", "last_amount")
 # A transfer's id, and the values of its _STATUS fields, which are the fields that later transfers can change.
 _Status = tuple[str, tuple[object, ...]]
 

@@ -52,9 +52,9 @@ def test_a_history_as_csv_looks_up_no_transfer(cluster, monkeypatch):
     _, *rows = csv.reader(io.StringIO(raftpay("history", shop, "--format", "csv").stdout))
 
     assert [row[1:] for row in rows] == [
-        [capture, payer, "post", "", "2.00", "7.00", "", "EUR"],
-        [hold, payer, "pending, posted", "", "3.00", "5.00", "", "EUR"],
-        [paid, payer, "", "", "5.00", "5.00", "'=rent", "EUR"],
+        [capture, payer, "post", "", "2.00", "7.00", "", "EUR", "", "", ""],
+        [hold, payer, "pending, posted", "", "", "5.00", "", "EUR", "3.00", "", "0.00"],
+        [paid, payer, "", "", "5.00", "5.00", "'=rent", "EUR", "", "", ""],
     ]
     assert looked_up == []
 

@@ -1,13 +1,16 @@
 """Keeps a ledger's past in sealed files, and compares its statements with the model's."""
 
 from collections.abc import Callable
+from itertools import pairwise
+from operator import attrgetter
 from random import Random
 
 from raftpay.client.statement import Period, Statement
 from raftpay.core.history.archive import Archive
 from raftpay.core.history.queries import SealedFiles
 from raftpay.core.ledger.sealed_history import SegmentRows
-from raftpay.model import TIME_MAX
+from raftpay.core.ledger.slices import run_slices
+from raftpay.model import TIME_MAX, ActivityQuery
 from raftpay_lab.sim.world.disk import SimDisk
 from tests.core.history.histories import PLAIN, run
 from tests.core.ledger.model_state import ModelState
@@ -46,3 +49,14 @@ def check_statements(pair: SideBySide, dice: Random) -> None:
         steps = [-t.amount if t.debit_account == name else t.amount for t in moved]
         assert [line.balance for line in lines] == [before + sum(steps[: i + 1]) for i in range(len(steps))]
         assert account.id == name
+        check_activity(pair, name)
+
+
+def check_activity(pair: SideBySide, name: str) -> None:
+    """Compare each line's balances with the model's after that transfer, and after any continuation that it has."""
+    history = [record for account, record in pair.model.state.history if account == name]
+    after = {record.transfer_id: record for record in history}
+    after |= {record.transfer_id: rest for record, rest in pairwise(history) if " " in rest.transfer_id}
+    balances_of = attrgetter("debits_pending", "debits_posted", "credits_pending", "credits_posted")
+    for line in run_slices(pair.real.ledger.queries.account_activity(ActivityQuery(name))).items:
+        assert balances_of(line) == balances_of(after[line.transfer.id]), line

@@ -192,6 +192,7 @@ class ModelState:
             captured=self.captured(transfer_id),
             remaining=0 if newest.id in self.ended else newest.amount,
             expires_at=self.deadline(newest),
+            last_amount=self.totals.get(newest.id, newest.amount),
         )
 
     def open_holds(self, account_id: str) -> list[TransferRecord]:

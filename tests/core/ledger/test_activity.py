@@ -86,6 +86,23 @@ def test_the_changes_lead_from_each_balance_to_the_next(pair):
     assert [before.balance + line.change for before, line in pairwise(lines)] == [line[4] for line in LINES[1:]]
 
 
+@pytest.mark.parametrize("limit", [1, 100])
+@pytest.mark.parametrize("which", ["keeping", "dropping"])
+def test_the_line_of_a_partial_capture_counts_the_rest_of_its_hold_as_pending(pair, which, limit):
+    ledger = getattr(pair, which)
+    paying = {line.transfer.id: line for line in lines_of(ledger, limit=limit)}
+    page = run_slices(ledger.queries.account_activity(ActivityQuery("b", newest_first=False)))
+    paid = {line.transfer.id: line for line in page.items}
+
+    assert [(paying[id_].debits_pending, paid[id_].credits_pending) for id_ in ("part", "take")] == [(320, 320)] * 2
+
+
+def test_a_lookup_has_the_last_amount_of_a_hold_also_after_its_end(pair):
+    records = pair.dropping.lookup_transfers(["raised", "parts", "dropped", "last"])
+
+    assert [(it.amount, it.last_amount) for it in records] == [(10, 250), (100, 100), (20, 90), (1, None)]
+
+
 def test_a_line_has_the_transfer_that_a_lookup_gives(pair):
     listed = [line.transfer for line in lines_of(pair.dropping)]
     looked_up = pair.keeping.lookup_transfers([transfer.id for transfer in listed])

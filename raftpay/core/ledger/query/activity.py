@@ -67,6 +67,12 @@ def activity_lines(
         is_debit = row.debit == account
         signed = -amount if is_debit else amount
         debits_pending, debits_posted, credits_pending, credits_posted = balances[index]
+        if flags & CONTINUING and amount < row.target_amount:
+            # This partial capture has released its whole hold, and the next row, which has no line, reserves the rest.
+            if is_debit:
+                debits_pending += row.target_amount - amount
+            else:
+                credits_pending += row.target_amount - amount
         lines.append(
             ActivityLine(record, signed, is_debit, debits_pending, debits_posted, credits_pending, credits_posted)
         )

@@ -56,8 +56,15 @@ class HoldState(NamedTuple):
         return cls.of(newest, status, ending.amount if status == POSTED else 0)
 
     def applied_to(self, record: TransferRecord) -> TransferRecord:
-        status, captured, remaining, expires_at, _ = self
-        return replace(record, pending_status=status, captured=captured, remaining=remaining, expires_at=expires_at)
+        status, captured, remaining, expires_at, total = self
+        return replace(
+            record,
+            pending_status=status,
+            captured=captured,
+            remaining=remaining,
+            expires_at=expires_at,
+            last_amount=total,
+        )
 
 
 class TransferStatusReader:
