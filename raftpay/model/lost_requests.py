@@ -16,6 +16,7 @@ from raftpay.model.continuations import hold_id
 from raftpay.model.days import Calendar
 from raftpay.model.flags import ADJUST, BALANCING, KEEP_REST, LINKED, PENDING, POST, REVERSAL, VOID
 from raftpay.model.internal_accounts import FILES_ACCOUNT
+from raftpay.model.late_captures import without_marks
 from raftpay.model.records import AccountRecord, TransactionRecord, TransferRecord
 from raftpay.model.types import Account, CreateTransactions, CreateTransfers, Step, Transaction, Transfer
 
@@ -24,6 +25,7 @@ type _Leg = Transfer | TransferRecord
 
 def as_sent(record: TransferRecord) -> Transfer:
     """Return the request that would create this transfer record, with the accounts and the amount that it has moved."""
+    record = without_marks(record)
     amount = record.amount
     flags = record.flags
     if flags & ADJUST:

@@ -20,6 +20,7 @@ from raftpay.client.changes import PAGE_EVENTS
 from raftpay.outbox import statements
 from raftpay.outbox.binding import DEADLINE_S, LedgerBinding
 from raftpay.outbox.entries import OutboxError, check_key
+from raftpay.outbox.late_captures import with_late_captures
 from raftpay.outbox.recording import error_text, is_outage
 from raftpay.outbox.rewinding import FeedPlace, last_shared
 from raftpay.outbox.store import OutboxState, OutboxStore, json_text, log, result_of
@@ -91,6 +92,8 @@ class EventCopier[Tx]:
             return True
         if page.cursor == state.cursor and not state.stalled:
             return False
+        if await self._is_ahead_of_repeats(state, page):
+            return False
         rows = [
             (event.sequence, _key_of(event, key), event.cursor, _ascii_json(event), name, event.time)
             for event in page.items
@@ -109,9 +112,16 @@ class EventCopier[Tx]:
                 await self._store.execute(tx, statements.ADD_EVENTS, rows=rows)
         return not page.is_end
 
+    async def _is_ahead_of_repeats(self, state: OutboxState, page: ChangePage) -> bool:
+        """Return whether the page has an expiry from a recovered ledger, for which the outbox has yet to pause."""
+        if not page.losses or all(event.kind != "hold.expired" for event in page.items):
+            return False
+        return f"{(await self._binding.describe(state.ledger_id)).lineage:x}" != state.lineage
+
     async def _page(self, cursor: str, limit: int = PAGE_EVENTS) -> ChangePage:
-        read = self._binding.client.changes_page
-        return await result_of(read(cursor, limit=limit, rewinds=True, internal=False, deadline_s=DEADLINE_S))
+        client = self._binding.client
+        read = client.changes_page(cursor, limit=limit, rewinds=True, internal=False, deadline_s=DEADLINE_S)
+        return await with_late_captures(client, await result_of(read))
 
     async def _rewind_point(self, state: OutboxState, lost: CursorLost) -> tuple[str, int]:
         """Return the cursor and the sequence number of the last event that the ledger still has."""

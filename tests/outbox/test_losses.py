@@ -7,6 +7,7 @@ import pytest
 
 from raftpay import Account, AccountFlag, NotCommitted, Transaction, Transfer, TransferFlag
 from raftpay.model import TIME_MAX, OperatorAction
+from raftpay.model.late_captures import marks_of
 from raftpay.model.protocol import OperateRequest
 from raftpay.model.types import ReplaySteps, Step
 from raftpay.outbox import Freeze, OutboxError
@@ -99,6 +100,79 @@ def test_the_capture_of_a_hold_that_has_expired_meanwhile_becomes_a_plain_transf
     app.work()
 
     assert (app.health().pause, ledger.lookup_accounts(["shop"])[0].balance) == ("", 30)
+
+
+def lose_capture(ledger, capture, *apps):
+    """The hold survives, and runs out before writes are admitted. Only the first application has read the capture."""
+    ledger.create_transfer(Transfer.hold("room", "ann", "shop", 30, timeout_s=60)).raise_for_refusal()
+    ledger.backed_up = len(ledger.ledger.log)
+    pay(apps[0], capture)
+    apps[0].work()
+    lose(ledger, is_admitted=False)
+    ledger.advance(61)
+    for app in apps:
+        app.work()
+    ledger.ledger.admit()
+
+
+def handled_events(app):
+    events = []
+    for what in app.handled():
+        if what.startswith("undo "):
+            events.remove(what.removeprefix("undo "))
+        elif what.startswith(("hold.", "transfer.")):
+            events.append(what)
+    return events
+
+
+@pytest.mark.parametrize(
+    ("capture", "expiries"),
+    [
+        (Transfer.capture("bill", "room"), []),
+        (Transaction("order", [Transfer.capture("bill", "room")]), []),
+        (Transfer.capture("bill", "room", 10, keep_rest=True), ["hold.expired room"]),
+    ],
+)
+def test_all_handlers_get_a_late_capture_as_a_capture(app, other_app, ledger, capture, expiries):
+    for one in (app, other_app):
+        one.subscribe("hold.posted", "hold.expired", "transfer.made", accounts=["shop"])
+        one.work()
+    lose_capture(ledger, capture, app, other_app)
+
+    for one in (other_app, app) * 2:
+        one.work()
+
+    assert handled_events(app) == handled_events(other_app) == [*expiries, "hold.posted bill"]
+
+
+def test_no_expiry_is_handled_before_the_worker_has_noticed_the_loss(app, ledger, monkeypatch):
+    app.subscribe("hold.posted", "hold.expired")
+    monkeypatch.setattr("raftpay.outbox.worker._CHECK_S", 3600)
+    lose_capture(ledger, Transfer.capture("bill", "room"), app)
+
+    app.work()
+
+    assert "hold.expired room" not in app.handled()
+
+
+def test_a_late_capture_and_its_refund_come_back_after_a_second_loss(app, ledger):
+    app.subscribe("hold.posted", "hold.expired", "transfer.reversed")
+    lose_capture(ledger, Transfer.capture("bill", "room"), app)
+    app.work()
+    pay(app, Transfer.refund("refund", "bill", 5))
+    app.work()
+
+    lose(ledger)
+    app.work()
+
+    assert handled_events(app) == ["hold.posted bill", "transfer.reversed refund"]
+    assert (app.health().pause, ledger.lookup_accounts(["shop"])[0].balance) == ("", 25)
+
+
+def test_nobody_can_mark_a_payment_as_a_late_capture(ledger):
+    for pair in marks_of("room", 0).items():
+        outcome = ledger.create_transfer(Transfer(pair[1], "bank", "shop", 1, metadata=dict([pair])))
+        assert outcome.result.wire_name == "metadata_invalid"
 
 
 @pytest.mark.parametrize(("extension_s", "status"), [(0, "expired"), (DAY_S, "pending")])

@@ -46,6 +46,7 @@ from raftpay.model.flags import (
     VOID,
 )
 from raftpay.model.internal_accounts import FILES_ACCOUNT
+from raftpay.model.late_captures import without_marks
 from raftpay.recovery.reconcile.new_activity import NewActivity, is_retry
 
 # `raftpay pay` marks a file as fully paid with records that have these id prefixes. Replaying such a record before the
@@ -335,6 +336,7 @@ class LedgerComparison:
 
         Rows that the ledger itself added for the rest of a changed hold are skipped, because no client sent them.
         """
+        records = [without_marks(record) for record in records]
         self._load_holds(records)
         sent = [self._as_requested(record) for record in records if not record.is_successor]
         new = self._look_up_page(sent)
@@ -535,6 +537,7 @@ def _is_same(then: TransferRecord, now: TransferRecord) -> bool:
 
     Two differences that `--apply` can cause are ignored: a missing link to the hold, and a value date on only one side.
     """
+    then, now = without_marks(then), without_marks(now)
     # If the hold had ended, `--apply` has made this capture or void as a plain transfer. Convert `then` in the same
     # way.
     if then.flags & (POST | VOID) and not now.target_id:

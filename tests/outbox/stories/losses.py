@@ -27,6 +27,7 @@ from raftpay import (
 from raftpay.model import TIME_MAX
 from raftpay.model.audit import audit_id
 from raftpay.model.flags import PENDING, VOID
+from raftpay.model.late_captures import without_marks
 from raftpay.outbox import Freeze, OutboxError
 from raftpay.outbox.entries import transfers_in
 from raftpay.recovery.reconcile.loss_record import record_omission
@@ -309,11 +310,7 @@ class LossStory:
             new = client.lookup_transfers([entry.request_id for entry in late])
             last_repeat = max((record.timestamp for record in back), default=0)
             expect("new payments come last", [record.timestamp > last_repeat for record in new], [True] * len(new))
-            events = Counter(
-                f"{event.kind} {event.transfer.id}"
-                for event in client.changes("start", follow=False, internal=False)
-                if event.kind in EVENT_KINDS
-            )
+            events = events_for_handlers(list(client.changes("start", follow=False, internal=False)))
         self.seen["a value date"] += any(facts[-1] for facts in found.values() if facts[0] == "payment")
         for app in self.apps:
             heard = app.handled()
@@ -367,6 +364,22 @@ def has(ledger, entry):
         return state.queries.has_account(request.id)
     look_up = state.lookup_transfers if isinstance(request, Transfer) else state.lookup_transactions
     return look_up([request.id]) != [None]
+
+
+def events_for_handlers(events):
+    """A late capture counts as a capture. If it is a final one, its hold does not count as expired."""
+    late = [
+        capture
+        for event in events
+        if event.kind == "transfer.made" and (capture := without_marks(event.transfer)).hold_id
+    ]
+    kinds = {("transfer.made", capture.id): "hold.posted" for capture in late}
+    ended = {capture.hold_id for capture in late if not capture.flags & TransferFlag.KEEP_REST}
+    return Counter(
+        f"{kinds.get((event.kind, event.transfer.id), event.kind)} {event.transfer.id}"
+        for event in events
+        if event.kind in EVENT_KINDS and not (event.kind == "hold.expired" and event.transfer.hold_id in ended)
+    )
 
 
 def holds_of(ledger, status):

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay.model import TIME_MAX, Access, AuditEvent, CreateTransfers, Transfer, TransferFlag
+from raftpay.model.late_captures import without_marks
 from raftpay.model.types import ExpireHold, ReplaySteps, Step
 from tests.core.ledger.random_commands import SECOND
 from tests.harness.tables import table
@@ -89,3 +90,19 @@ def test_a_lost_repeat_of_an_expiry_comes_back_unless_the_hold_was_changed_since
     refused, rest = applied(old, new)
 
     assert (refused, rest.count, status(new)) == ([], 0, expected)
+
+
+@pytest.mark.parametrize("capture", [POST, PART])
+def test_a_late_capture_and_its_refund_come_back_after_a_second_loss(capture):
+    refund = Transfer.refund("refund", capture.id, 1)
+    old, first = parted([capture], shared=[SHORT])
+    applied(old, first)
+    send(first, refund)
+    _, second = parted([], shared=[SHORT])
+
+    refused, rest = applied(first.ledger, second)
+
+    assert (refused, rest.count, rest.left) == ([], 0, [])
+    (late,) = second.lookup_transfers([capture.id])
+    assert (late.hold_id, without_marks(late).hold_id, without_marks(late).flags) == ("", "hold", capture.flags)
+    assert has(second, "refund") == ["refund"]

@@ -7,7 +7,8 @@ obeys the usual rules of its request, with these exceptions:
 1. A step takes effect completely or not at all. If it is refused, its ids stay free and no later step is tried.
 2. A balancing transfer moves its whole amount, or is refused.
 3. If a hold has expired in the meantime, its post becomes a plain transfer with the same id, and its void or ADJUST
-   becomes a transfer of amount 0. Like the post, that plain transfer passes a freeze of one direction.
+   becomes a transfer of amount 0. Like the post, that plain transfer passes a freeze of one direction. Since version
+   8, its metadata names the hold (model/late_captures.py).
 4. An imported item keeps its timestamp if nothing later is in the ledger. Otherwise it gets the current time, like all
    other items.
 5. An account change or an audit event keeps its original time, so that a later plan can tell that it was replayed. A
@@ -49,7 +50,7 @@ from raftpay.core.ledger.tables.ledger_tables import LedgerTables
 from raftpay.core.ledger.tables.settings import note_redated
 from raftpay.model.audit import audit_id
 from raftpay.model.days import DAY_MAX, PERIOD_SETTINGS, day_number
-from raftpay.model.fields import decode_metadata, is_id
+from raftpay.model.fields import decode_metadata, encode_metadata, is_id
 from raftpay.model.flags import (
     ADJUST,
     BALANCING_DEBIT,
@@ -62,6 +63,7 @@ from raftpay.model.flags import (
     REVERSAL,
     VOID,
 )
+from raftpay.model.late_captures import marks_of
 from raftpay.model.results import CREATED, CreateTransferResult, OperatorResult, Result
 from raftpay.model.types import (
     AUDIT_SUBJECTS_VERSION,
@@ -69,6 +71,7 @@ from raftpay.model.types import (
     ID_LENGTH_MAX,
     LEGS_MAX,
     NET_REFUNDS_VERSION,
+    SENDER_REPLAYS_VERSION,
     UNIT_SETTINGS,
     Account,
     AuditEvent,
@@ -444,6 +447,8 @@ class _TransferReplayer(TransferCreator):
         is_post = item.flags & POST
         if self._sender and self._tables.prefix and not self._may_replace(item, hold):
             return CreateTransferResult.PENDING_TRANSFER_EXPIRED
+        if is_post and self.version >= SENDER_REPLAYS_VERSION:
+            item.metadata = encode_metadata(decode_metadata(item.metadata) | marks_of(item.target_id, item.flags))
         item.flags &= ~(POST | VOID | KEEP_REST | ADJUST)
         item.target_id, item.timeout_s = "", 0
         if is_post:
