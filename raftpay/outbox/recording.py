@@ -103,8 +103,9 @@ class Recorder[Tx]:
         handler = self._handlers.get((entry.handler, entry.kind == "undo"))
         if entry.handler and handler is None:
             raise OutboxError(
-                f"this process has no handler named {entry.handler}. Import the module that defines it, or give a "
-                f"handler that you have renamed name={entry.handler!r}"
+                f"this process has no handler named {entry.handler}. During a deployment, a worker with the newer code "
+                "will run it. Otherwise import the module that defines it, or give a handler that you have renamed "
+                f"name={entry.handler!r}"
             )
         return handler
 
