@@ -25,7 +25,7 @@ from crc32c import crc32c
 
 from raftpay.core.storage.disk import Disk, DiskFile
 from raftpay.core.storage.journal_file import journal_file_name
-from raftpay.core.storage.journal_format import RECORD_HEADER_BYTES, decode_header
+from raftpay.core.storage.journal_format import RECORD_HEADER_BYTES, decode_header, find_headers
 from raftpay.errors import UnreadableError
 
 _CRC: Final = struct.Struct("<I")
@@ -80,7 +80,7 @@ def complete_tail(disk: Disk, copy: TailCopy, salt: int) -> bool:
     with closing(disk.open(name)) as file, suppress(UnreadableError):
         stored = file.pread(len(copy.records), copy.offset)
         is_whole = stored == copy.records
-        if is_whole or (_is_torn(stored, copy.records) and _has_previous_record(file, copy, salt)):
+        if is_whole or (_is_torn(stored, copy.records) and _is_same_version(file, stored, copy, salt)):
             # Even whole records are written again, because they may exist only in the page cache.
             file.pwrite(copy.records, copy.offset)
             file.fdatasync()
@@ -93,8 +93,13 @@ def _is_torn(stored: bytes, records: bytes) -> bool:
     return len(stored) == len(records) and all(byte in (0, right) for byte, right in zip(stored, records, strict=True))
 
 
-def _has_previous_record(file: DiskFile, copy: TailCopy, salt: int) -> bool:
-    """Return whether the journal file has the entry before the copy. By log matching, it is then no older version."""
+def _is_same_version(file: DiskFile, stored: bytes, copy: TailCopy, salt: int) -> bool:
+    """Return whether the journal file has the header of one of the copy's entries, or of the entry before them.
+
+    By log matching, the file is then no older version. `stored` is what it has of the copy's records.
+    """
+    if any(find_headers(stored, 0, salt)):
+        return True
     previous = decode_header(file.pread(RECORD_HEADER_BYTES, copy.previous_offset), 0, salt)
     first = decode_header(copy.records, 0, salt)
     if previous is None or first is None:

@@ -10,6 +10,7 @@ from raftpay.core.storage.disk import RealDisk
 from raftpay.core.storage.journal import Journal
 from raftpay.core.storage.journal_file import journal_file_name
 from raftpay.core.storage.journal_format import RECORD_HEADER_BYTES, SUPERBLOCK_SLOT_BYTES, cluster_hash
+from raftpay.core.storage.journal_salvage import EntryId, SalvagedJournal
 from raftpay.core.storage.overlay import OverlayDisk
 from raftpay.core.storage.superblock import Superblock
 from raftpay.core.storage.superblock_mirror import MIRROR_NAME
@@ -132,6 +133,30 @@ def test_a_copy_does_not_hide_a_file_from_before_a_truncation(disk, journal):
         assert sync(journal) == is_copied
 
     check_refused(disk.files() | {JOURNAL_FILE: older}, 4)
+
+
+@pytest.mark.parametrize("intact_index", [4, 5])
+def test_a_copy_completes_records_of_which_a_header_is_intact_although_the_entry_before_is_damaged(
+    disk, journal, intact_index
+):
+    append(journal)
+    append(journal)
+    stop_after_both_writes(disk, journal)
+    offset_of = journal.files[0].offset_of
+    whole = disk.files()[JOURNAL_FILE]
+    header = slice(offset_of(intact_index), offset_of(intact_index) + RECORD_HEADER_BYTES)
+    torn = bytearray(whole[: offset_of(4)].ljust(len(whole), b"\0"))
+    torn[header] = whole[header]
+    torn[offset_of(3) + 20] ^= 1
+    left = disk_with(disk.files() | {JOURNAL_FILE: bytes(torn)})
+    with pytest.raises(CorruptionError, match="entry 3 at"):
+        Journal.open(left, OPTIONS)
+
+    salvaged = SalvagedJournal(left, cluster_hash(OPTIONS.cluster_id))
+
+    assert salvaged.first_gap(EntryId(0, 0), 1).index == 3
+    assert salvaged.fill(3, 1, journal.entry(3).payload)
+    assert (salvaged.first_gap(EntryId(0, 0), 1), salvaged.entry(5)) == (None, journal.entry(5))
 
 
 def test_a_copy_does_not_hide_corruption(disk, journal):
