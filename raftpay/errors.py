@@ -145,6 +145,10 @@ class TooLargeError(ProtocolError):
     """A request is larger, or has more items, than a node accepts at once."""
 
 
+class MemoryShortError(RaftpayError):
+    """A node has too little free memory for a query, and has refused it before using that memory."""
+
+
 class RaftError(RaftpayError):
     """The consensus engine could not do what was asked."""
 

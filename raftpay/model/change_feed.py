@@ -23,7 +23,7 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import compress, repeat
 from operator import attrgetter
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -57,6 +57,10 @@ CHANGE_KINDS: Final = (
 # An adjustment is stored as a void, and the rest of a changed hold as a new hold. This maps the kinds of those rows to
 # the kinds of their events.
 CHANGED_HOLD_KINDS: Final = {"hold.voided": "hold.adjusted", "hold.placed": "hold.continued"}
+
+
+# Which part of a page a reader asks for. A chain can have 64 MiB of metadata, so a node prefers to send it in parts.
+PagePart = Literal["whole", "first", "rest"]
 
 
 class LedgerPosition(NamedTuple):
@@ -227,6 +231,17 @@ class PackedPage(ChangePage, frozen=True):
     """
 
     columns: list[TransferColumns] = field(default_factory=list)
+    # True if this is only a part of a page, which ends inside a chain.
+    is_cut: bool = False
+
+    def joined(self, rest: PackedPage) -> PackedPage:
+        """Return this part of a page together with the next."""
+        items = self.items + rest.items
+        columns = self.columns + rest.columns
+        if items and not columns and not rest.is_cut:
+            # If the end of the chain is hidden from the reader, the last event that it may see ends the chain.
+            items[-1] = replace(items[-1], is_linked=False)
+        return replace(rest, items=items, columns=columns)
 
     def unpacked(self) -> ChangePage:
         items = [*self.items]

@@ -16,7 +16,7 @@ import select
 import signal
 import socket
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 lazy import uvloop
 
@@ -101,6 +101,7 @@ _M_MMAP_THRESHOLD: Final = -3
 _LARGE_BYTES: Final = 12 << 20
 _M_TRIM_THRESHOLD: Final = -1
 _KEPT_BYTES: Final = 64 << 20
+_OUT_OF_MEMORY: Final = "MemoryError. Nothing is damaged or lost: give this process more memory, and start it again"
 # The mallopt(3) parameter for the number of arenas. With one arena, a thread can reuse memory that another has freed.
 _M_ARENA_MAX: Final = -8
 
@@ -152,6 +153,11 @@ def run_node_process(
     try:
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
             runner.run(run_node(config, name, on_start=on_start, metrics=metrics, logs_json=logs_json))
+    except RuntimeError as error:
+        # Closing the event loop starts a thread. If memory is too short for that, report why the node has stopped.
+        if isinstance(error.__context__, EngineStoppedError):
+            raise error.__context__ from None
+        raise
     finally:
         # Closing the event loop has restored the default action of these signals, so ignore them again.
         for number in _HARMLESS_SIGNALS:
@@ -215,6 +221,8 @@ async def _run_once(
     with extended_start(loop):
         node = await Node.start(config, name, is_stopping=stop.done)
     loop.set_exception_handler(lambda _, context: _stop_at_once(node, broken, context))
+    # Otherwise the first query that reads from disk could stop a node that has become short of memory.
+    node.replica.query_jobs.start_threads()
     if on_start is not None:
         on_start(node)
     loop.add_signal_handler(signal.SIGHUP, _reload, node)
@@ -235,7 +243,18 @@ async def _run_once(
             # The node is about to restart, and will need the metrics port again.
             await asyncio.to_thread(port.thread.join)
         return
-    log_line(logger, logging.CRITICAL, "the node stops after a fatal error", node=name, error=str(error))
+    await _close_after_error(node, name, error)
+
+
+async def _close_after_error(node: Node, name: str, error: Exception) -> NoReturn:
+    """Log a fatal error, close the node as far as that is possible, and raise the error for the operator."""
+    reason = _OUT_OF_MEMORY if isinstance(error, MemoryError) else str(error)
+    log_line(logger, logging.CRITICAL, "the node stops after a fatal error", node=name, error=reason)
+    if isinstance(error, MemoryError):
+        # Closing needs memory and threads too. The node loses nothing if it ends without that.
+        with contextlib.suppress(StorageError, MemoryError, RuntimeError):
+            await node.close()
+        raise EngineStoppedError(f"node {name} stopped itself: {reason}") from error
     # Closing can fail if files were deleted, and that must not hide the original error.
     with contextlib.suppress(StorageError):
         await node.close()

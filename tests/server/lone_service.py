@@ -96,7 +96,8 @@ class LoneService(Service, Requests):
         node.raft.health.commits = set()
         parts = {field.name: None for field in fields(Protection)} | parts
         protection = Protection(**parts | {"lease_clock": node.environment.lease_clock()})
-        self.host = SimpleNamespace(host_refusal=str, memory_free_bytes=nothing, occupancy=lambda: (0, False))
+        self.host = SimpleNamespace(host_refusal=str, free_bytes=None, occupancy=lambda: (0, False))
+        self.host.memory_free_bytes = lambda: self.host.free_bytes
         super().__init__(replace(CONFIG, **config or {}), "n1", node, protection, self.host)
 
     def grant(self, entry):

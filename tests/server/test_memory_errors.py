@@ -1,6 +1,8 @@
 """No node answers from state that a failed allocation may have changed."""
 
 import asyncio
+import subprocess
+import sys
 from concurrent.futures import Future
 from types import SimpleNamespace
 
@@ -9,11 +11,12 @@ import pytest
 from raftpay import AccountsQuery, AsyncClient, ClientError, Rejected, Transfer
 from raftpay.core.ledger.slices import PageWait
 from raftpay.core.storage.background import StepThread
+from raftpay.errors import EngineStoppedError
 from raftpay.recovery.backup.worker import StoreWorker
 from raftpay.recovery.failover.standby import StandbyFollower
 from raftpay.server.load.payment_priority import PaymentPriority
 from raftpay.server.load.query_scheduler import PendingQuery, QueryScheduler
-from raftpay.server.process import _stop_at_once
+from raftpay.server.process import _close_after_error, _stop_at_once
 from raftpay.server.rpc.rpc_calls import RpcCall
 from tests.harness.waiting import until
 from tests.server.cluster import STEADY
@@ -77,6 +80,28 @@ async def test_a_large_query_stops_one_node_and_is_not_taken_to_the_others(run_c
                 await client.list_accounts(AccountsQuery(limit=8000))
 
         assert sum(node.raft.failure.done() for node in cluster.nodes.values()) == 1
+
+
+@pytest.mark.usefixtures("processes")
+def test_a_reply_that_does_not_fit_into_memory_raises_instead_of_crashing():
+    program = """
+import resource
+from raftpay.support.wire.rpc import encode_response
+reply = ["x" * 1000] * 1_000_000
+resource.setrlimit(resource.RLIMIT_DATA, (256 << 20, 256 << 20))
+encode_response(1, reply)
+"""
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+
+    assert (ended.returncode, ended.stderr.split()[-1:]) == (1, ["MemoryError"])
+
+
+async def test_a_node_without_memory_says_so_even_if_it_cannot_close():
+    async def close():
+        raise RuntimeError("can't start new thread")
+
+    with pytest.raises(EngineStoppedError, match="give this process more memory"):
+        await _close_after_error(SimpleNamespace(close=close), "n1", MemoryError())
 
 
 async def test_the_check_of_a_write_stops_the_node(run_cluster, monkeypatch):

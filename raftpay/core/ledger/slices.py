@@ -10,7 +10,7 @@ thread runs `read`. `run_slices(query)` gets the same result by blocking.
 
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from raftpay.errors import detached
 
@@ -67,6 +67,30 @@ class LongWork(NamedTuple):
     """
 
     kind: str
+    # The free memory that each step of the work needs, if that is more than for a step of an ordinary query.
+    step_bytes: int = 0
+
+
+class QueryMemory(Protocol):
+    """How a query learns whether the node has the memory for it (server/load/query_memory.py)."""
+
+    @property
+    def is_short(self) -> bool:
+        """Whether the query should load only a few rows in each step."""
+
+    def expect_reply(self, size_bytes: int) -> None:
+        """Announce that the reply will have at least this size. Raises MemoryShortError if there is no room for it."""
+
+
+class _UnlimitedMemory:
+    is_short = False
+
+    def expect_reply(self, size_bytes: int) -> None:
+        pass
+
+
+# For queries outside a node, and for those that are too small to matter.
+UNLIMITED_MEMORY: Final[QueryMemory] = _UnlimitedMemory()
 
 
 # `Slices[X]` is a generator that finally returns an X. It yields a DiskJob, a LongWork or None. The yielded type is

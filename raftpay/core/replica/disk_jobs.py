@@ -31,6 +31,11 @@ class JobRunner:
         self._on_damaged = on_damaged
         self.count = 0  # The number of jobs so far, which the simulator reads.
 
+    def start_threads(self) -> None:
+        """Start both threads before their first jobs. A thread's stack takes 8 MiB of what an rlimit allows."""
+        for thread in (self._page_wait_thread, self._job_thread):
+            thread.submit(iter(()), lambda _: None)
+
     def run(self, job: DiskJob, then: Callable[[], None]) -> None:
         """Run the job in a thread, set `job.error` if it fails, and then call `then` on the event loop."""
 

@@ -78,6 +78,7 @@ from raftpay.model.protocol.requests import NewUnit as NewUnit
 from raftpay.model.protocol.requests import OpenLedgerRequest as OpenLedgerRequest
 from raftpay.model.protocol.requests import OperateRequest as OperateRequest
 from raftpay.model.protocol.requests import PackedChangesRequest as PackedChangesRequest
+from raftpay.model.protocol.requests import PartedChangesRequest as PartedChangesRequest
 from raftpay.model.protocol.requests import Pause as Pause
 from raftpay.model.protocol.requests import Read as Read
 from raftpay.model.protocol.requests import ReadRequest as ReadRequest
@@ -282,7 +283,7 @@ class Operations:
         "The events after a cursor, `start`, `end` or `@NANOSECONDS`. Waits up to 10 s.",
     )
     packed_changes = Query(
-        PackedChangesRequest, PackedPage, Role.READER, "The same with transfers as columns, which is faster."
+        PartedChangesRequest, PackedPage, Role.READER, "The same with transfers as columns, which is faster."
     )
     trial_balance = Query(
         ReadRequest, TrialBalance, Role.READER, "The totals over all accounts by currency. Amounts are decimal text."

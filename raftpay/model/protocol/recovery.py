@@ -174,6 +174,8 @@ class Welcome(EpochInfo, frozen=True):
     is_ready: bool = False
     # The id in the node's cluster file.
     cluster_id: str = ""
+    # True if the node accepts a PartedChangesRequest. Those of 0.14.0 do not.
+    cuts_chains: bool = False
 
 
 class Predecessor(Struct, frozen=True, kw_only=True):

@@ -23,6 +23,7 @@ from raftpay.model import (
     Transfer,
     TransferQuery,
 )
+from raftpay.model.change_feed import PagePart
 from raftpay.model.days import OFFSET_MINUTES_MAX
 from raftpay.model.protocol.recovery import (
     SILENCE_S_MAX,
@@ -225,6 +226,13 @@ class PackedChangesRequest(ChangesRequest, frozen=True):
 
     # True if the reader can rewind after a loss of data. Its cursor then stays valid, unless that very event was lost.
     rewinds: bool = False
+
+
+class PartedChangesRequest(PackedChangesRequest, kw_only=True, frozen=True):
+    """A PackedChangesRequest with one more field after `read`, which a node of 0.14.0 rejects."""
+
+    # With "first", the page may end inside a long chain. "rest" asks for more of that chain, and for nothing after it.
+    part: PagePart = "whole"
 
 
 class DigestAt(Request, frozen=True):

@@ -18,6 +18,7 @@ server/lifecycle.py has the refusals that come from a ledger's state instead.
 | queries/reads.py | Reads beyond `queue_requests_max`, or too many bytes of them, are refused. | memory |
 | queries/change_feed.py | Long polls beyond `queue_requests_max` are refused. | memory |
 | server/service.py | A query is refused while its connection has many unsent replies. | memory |
+| query_memory.py | A heavy query is refused before a step for which free memory is short. | memory |
 | query_scheduler.py | Only a few heavy queries of a caller run at once. | memory, other callers |
 | | Queries pause briefly after a slice that ran over. | payments |
 | writes/admission.py | Writes are refused if too many wait for their checks. | memory |

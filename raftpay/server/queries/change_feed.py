@@ -17,12 +17,12 @@ from msgspec.structs import replace
 
 from raftpay.config import LimitsConfig
 from raftpay.core.ledger.ledger import Ledger
-from raftpay.core.ledger.slices import Slices
+from raftpay.core.ledger.slices import UNLIMITED_MEMORY, QueryMemory, Slices
 from raftpay.core.replica.epochs import Epoch
 from raftpay.errors import CursorLost, NotCommitted, Rejected
 from raftpay.model import TIME_MAX, ChangePage, Loss
 from raftpay.model.change_feed import LedgerPosition, Lineages, PackedPage, lineage_of, order_of, try_position
-from raftpay.model.protocol import ChangesRequest, PackedChangesRequest
+from raftpay.model.protocol import ChangesRequest, PackedChangesRequest, PartedChangesRequest
 from raftpay.server.rpc.calls import OVERLOADED, UNAVAILABLE, Call
 from raftpay.support.wire.fair_share import FairShare
 from raftpay.support.wire.rpc import encode_in_slices
@@ -105,7 +105,13 @@ def _since_of(after: str) -> int:
 
 
 def changes_after(
-    ledger: Ledger, request: ChangesRequest, epoch: Epoch, founding_id: int, prefix: str = ""
+    ledger: Ledger,
+    request: ChangesRequest,
+    epoch: Epoch,
+    founding_id: int,
+    prefix: str = "",
+    *,
+    memory: QueryMemory = UNLIMITED_MEMORY,
 ) -> Slices[ChangePage]:
     """Return the page of events after the request's cursor, limited to accounts that start with `prefix`.
 
@@ -121,8 +127,11 @@ def changes_after(
         position = _position(ledger, _translate_early_cursor(request.after, epoch, founding_id, lineages), valid)
     if position is None:
         raise _cursor_error(ledger, request, epoch, founding_id, lineages)
-    read_page = ledger.changes.packed_page if isinstance(request, PackedChangesRequest) else ledger.changes.page
-    page = yield from read_page(position, limit=request.limit, lineages=valid, prefix=prefix, since=since)
+    part = request.part if isinstance(request, PartedChangesRequest) else "whole"
+    packed = yield from ledger.changes.packed_page(
+        position, limit=request.limit, lineages=valid, prefix=prefix, since=since, part=part, memory=memory
+    )
+    page = packed if isinstance(request, PackedChangesRequest) else packed.unpacked()
     if any(lineage_of(page.cursor) == loss.lineage for loss in valid.losses if loss not in losses):
         # Withhold a cursor from after an unreported data loss, or its reader would never learn of the loss.
         raise NotCommitted(_UNOPENED)

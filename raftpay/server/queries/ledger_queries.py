@@ -14,7 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from raftpay.core.ledger.ledger import Ledger
-from raftpay.core.ledger.slices import Slices
+from raftpay.core.ledger.slices import UNLIMITED_MEMORY, QueryMemory, Slices
 from raftpay.core.replica.epochs import Epoch
 from raftpay.core.replica.losses import described_losses
 from raftpay.model import ChangePage, protocol
@@ -42,6 +42,7 @@ class QueryContext(Struct, frozen=True):
     # False for a monitor or an admin, who may not read payments.
     is_reader: bool = True
     sees_freeze_details: bool = True
+    memory: QueryMemory = UNLIMITED_MEMORY
 
 
 # A query function returns the reply, or a generator that computes the reply in short steps. It must have no side
@@ -62,7 +63,9 @@ class LedgerQuery(NamedTuple):
 
 
 def changes_page(ledger: Ledger, context: QueryContext, request: protocol.ChangesRequest) -> Slices[ChangePage]:
-    page = yield from changes_after(ledger, request, context.epoch, context.founding_id, context.prefix)
+    page = yield from changes_after(
+        ledger, request, context.epoch, context.founding_id, context.prefix, memory=context.memory
+    )
     return (yield from pre_encode(replace(page, items=_as_seen(page.items, context))))
 
 
@@ -101,7 +104,7 @@ def _trial_balance(ledger: Ledger, context: QueryContext, _: object) -> Slices[o
 
 
 def _lookup(ledger: Ledger, context: QueryContext, request: protocol.LookupRequest) -> LookupReply:
-    return LookupReply(ledger, request.ids, context.prefix, context.reply_bytes_max)
+    return LookupReply(ledger, request.ids, context.prefix, context.reply_bytes_max, context.memory)
 
 
 def _transfers(ledger: Ledger, context: QueryContext, request: protocol.LookupRequest) -> object:
@@ -140,7 +143,7 @@ NAMED_ACCOUNT = _accounts_in("account_id")
 _QUERIED_ACCOUNT = _accounts_in("query.account_id")
 
 QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any because they vary by operation.
-    Operations.units: LedgerQuery(lambda ledger, *_: units_in(ledger.settings), NO_ACCOUNT),
+    Operations.units: LedgerQuery(lambda ledger, *_: units_in(ledger.settings), NO_ACCOUNT, lambda _: 0),
     Operations.lookup_accounts: LedgerQuery(_accounts, lambda request: request.ids, lambda request: len(request.ids)),
     Operations.lookup_transfers: LedgerQuery(_transfers, NO_ACCOUNT, lambda request: len(request.ids)),
     Operations.lookup_transactions: LedgerQuery(lambda *args: _lookup(*args).transactions(), NO_ACCOUNT),
@@ -197,6 +200,6 @@ QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any 
         lambda ledger, context, params: ledger.queries.related_transfers(params.transfer_id, context.prefix), NO_ACCOUNT
     ),
     Operations.lineage: LedgerQuery(_lineage, NO_ACCOUNT, lambda request: len(request.concerning)),
-    Operations.losses: LedgerQuery(_losses, ALL_ACCOUNTS),
+    Operations.losses: LedgerQuery(_losses, ALL_ACCOUNTS, lambda _: 0),
     Operations.period: LedgerQuery(lambda ledger, *_: query_replies.period_lock(ledger), NO_ACCOUNT, lambda _: 0),
 }

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from raftpay.core.ledger.ledger import Ledger
 from raftpay.core.ledger.query.report_queries import end_of_cursor
 from raftpay.core.ledger.query.row_finder import ROWS_PER_SLICE
-from raftpay.core.ledger.slices import Slices
+from raftpay.core.ledger.slices import QueryMemory, Slices
 from raftpay.errors import CursorLost, NotCommitted, TooLargeError
 from raftpay.model import AccountRecord, Page, TransactionRecord, TransferRecord
 from raftpay.model.change_feed import LedgerPosition
@@ -82,7 +82,10 @@ class LookupReply:
     A short request can ask for a huge reply, so the size is checked during the lookup and not only at the end.
     """
 
-    def __init__(self, ledger: Ledger, ids: Sequence[str], prefix: str, size_bytes_max: int) -> None:
+    def __init__(
+        self, ledger: Ledger, ids: Sequence[str], prefix: str, size_bytes_max: int, memory: QueryMemory
+    ) -> None:
+        self._memory = memory
         self._queries = ledger.queries
         self._ids = ids
         self._prefix = prefix
@@ -135,6 +138,7 @@ class LookupReply:
                 f"the answer has {self._size_bytes} bytes or more, at most {self._size_bytes_max} are sent "
                 "(message_bytes_max): ask for fewer at once"
             )
+        self._memory.expect_reply(self._size_bytes)
 
 
 _POSITION: Final = re.compile(r"([0-9a-f]{1,16})-([0-9]{1,18})-([0-9]{1,18})-([0-9]{1,19})")

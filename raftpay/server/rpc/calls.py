@@ -19,7 +19,7 @@ from raftpay.errors import (
     TooLargeError,
 )
 from raftpay.server.rpc.callers import Caller
-from raftpay.support.wire.rpc import LACKS_ADMISSION, LACKS_HISTORY, LACKS_TIME
+from raftpay.support.wire.rpc import LACKS_ADMISSION, LACKS_HISTORY, LACKS_MEMORY, LACKS_TIME
 
 # The following error codes all mean that the request had no effect.
 NOT_LEADER: Final = "not_leader"
@@ -39,6 +39,7 @@ QUOTA: Final = f"{INVALID}/quota"
 NOT_ADMITTED: Final = f"{RESTORED}/{LACKS_ADMISSION}"
 WRITE_LACKS_HISTORY: Final = f"{OVERLOADED}/{LACKS_HISTORY}"
 QUERY_LACKS_HISTORY: Final = f"{UNAVAILABLE}/{LACKS_HISTORY}"
+QUERY_LACKS_MEMORY: Final = f"{UNAVAILABLE}/{LACKS_MEMORY}"
 # With this code the request may have taken effect, or still may.
 UNKNOWN: Final = "unknown"
 

@@ -3,6 +3,7 @@
 Each measurement is None if the system does not provide it.
 """
 
+import ctypes
 import hashlib
 import os
 import resource
@@ -56,6 +57,12 @@ def memory_free_bytes() -> int | None:
         return None
     free = min([available_kb * 1024, *_left_of_process_limits(machine), *_left_of_cgroup_limits()])
     return max(0, free)
+
+
+def release_unused_memory() -> None:
+    """Give the kernel the memory that glibc's malloc has kept for reuse. Other C libraries keep little."""
+    with suppress(OSError, AttributeError):
+        ctypes.CDLL(None).malloc_trim(0)
 
 
 def _left_of_process_limits(meminfo: bytes) -> Iterator[int]:

@@ -124,6 +124,8 @@ class RpcRequest(Struct, array_like=True, tag=0, frozen=True):
 
 # The reason of a refusal that concerns only this request: it needs history that the node is still fetching.
 LACKS_HISTORY: Final = "history"
+# The reason of a refusal that concerns only this query: the node has too little free memory for it.
+LACKS_MEMORY: Final = "memory"
 # The reason of a refusal because the answer would come after the time that the request names.
 LACKS_TIME: Final = "deadline"
 # The reason of a refusal that lasts from a loss until an operator admits writes.
@@ -315,7 +317,10 @@ def encode_request(message_id: int, method: str, params: Params) -> bytes:
 
 
 def encode_response(message_id: int, result: object) -> bytes:
-    return _ENCODER.encode((1, message_id, None, result))
+    # If msgspec 0.23 cannot grow its buffer, `encode` crashes the process, whereas `encode_into` raises MemoryError.
+    response = bytearray()
+    _ENCODER.encode_into((1, message_id, None, result), response)
+    return response.take_bytes()
 
 
 def encode_in_slices(items: list[Any], count: int) -> Generator[None, None, Raw]:

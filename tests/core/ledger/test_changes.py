@@ -1,6 +1,7 @@
 """The events of a ledger under random commands: the same for every reader, whenever and however it reads."""
 
 from random import Random
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -25,7 +26,7 @@ from raftpay.model import (
     Transfer,
     TransferFlag,
 )
-from raftpay.model.protocol import ChangesRequest, Operations, PackedChangesRequest
+from raftpay.model.protocol import ChangesRequest, Operations, PackedChangesRequest, PartedChangesRequest
 from raftpay.server.queries.change_feed import changes_after
 from raftpay_lab.sim.checks.mirror import LedgerMirror
 from tests.core.ledger.change_pages import ACCOUNTS, page, read
@@ -34,6 +35,24 @@ from tests.core.ledger.real import Real
 from tests.core.ledger.sealed_in_memory import SealedInMemory
 
 OLD, NEW = 3, 4
+
+
+def linked(items, flag):
+    return [msgspec.structs.replace(item, flags=flag) for item in items[:-1]] + items[-1:]
+
+
+# A reader of "shop:" sees only the start of some chains, and only the end of others.
+LONG_CHAINS = [
+    CreateAccounts(linked([Account(id_, "EUR") for id_ in ("shop:2", *"cdefgh")], AccountFlag.LINKED)),
+    CreateAccounts(linked([Account(id_, "EUR") for id_ in (*"ijklmn", "shop:3")], AccountFlag.LINKED)),
+    *(
+        CreateTransfers(
+            linked([Transfer(f"{name}{n}", "a", payee, 1) for n, payee in enumerate(payees)], TransferFlag.LINKED)
+        )
+        for name, payees in {"early": ["shop:1", *"bbbbbb"], "late": [*"bbbbbb", "shop:1"]}.items()
+    ),
+    CreateTransactions([Transaction("payroll", [Transfer("", "a", payee, 1) for payee in ("shop:1", *"bbbbbb")])]),
+]
 
 
 def is_old(request):
@@ -67,6 +86,69 @@ def test_a_live_reader_and_a_late_one_see_the_same_over_the_switch_and_sealing(s
     assert page(real.ledger, "end").cursor == live[-1].cursor
     for place in range(0, len(live), 7):
         assert page(real.ledger, live[place].cursor, 2).items[:2] == live[place + 1 : place + 3]
+
+
+def read_in_parts(ledger, after, limit, prefix, cuts):
+    """Read all events as a client does, from a node that is short of memory. Add the cursor of each cut to `cuts`."""
+    memory = SimpleNamespace(is_short=True, expect_reply=lambda _: None)
+
+    def fetch(cursor, part):
+        request = PartedChangesRequest(cursor, limit, part=part)
+        return run_slices(changes_after(ledger, request, Epoch(), 7, prefix, memory=memory))
+
+    events = []
+    while True:
+        packed = fetch(after, "first")
+        while packed.is_cut:
+            cuts.append(packed.cursor)
+            packed = packed.joined(fetch(packed.cursor, "rest"))
+        events += packed.unpacked().items
+        assert not (events and events[-1].is_linked)
+        after = packed.cursor
+        if packed.is_end:
+            return events
+
+
+@pytest.fixture
+def tiny_parts(monkeypatch):
+    monkeypatch.setattr("raftpay.core.ledger.query.changes._SHORT_PART_BYTES", 200)
+    monkeypatch.setattr("raftpay.core.ledger.query.changes.SHORT_STEP_ROWS", 2)
+
+
+@pytest.mark.usefixtures("tiny_parts")
+@pytest.mark.parametrize("seed", range(6))
+def test_pages_that_are_joined_from_parts_have_the_same_events(seed):
+    dice, maker, cuts = Random(seed), CommandMaker(has_long_batches=False), []
+    real = Real(WindowSizes(3, 7, 0), sealed=SealedInMemory(0), version=OLD)
+    for step in range(80):
+        real.version = OLD if step < seed * 8 else NEW
+        command = maker.command(dice) if step else maker.first_command()
+        requests = [one for one in command.requests if real.version == NEW or is_old(one)]
+        real.ledger.apply(Command(command.time, requests), version=real.version)
+        real.seal(1)
+        real.drop()
+        maker.time, maker.next_expiry = real.time, real.ledger.next_expiry
+    real.ledger.apply(Command(real.time + 1, [ACCOUNTS, *LONG_CHAINS]))
+    account_ids = [account.id for account in real.ledger.list_accounts(AccountsQuery(limit=5)).items]
+
+    for prefix in ("", "shop:", *account_ids):
+        whole = page(real.ledger, limit=2048, prefix=prefix)
+        assert whole.is_end
+        for limit in (1, 3, 1000):
+            assert read_in_parts(real.ledger, "start", limit, prefix, cuts) == whole.items
+    assert cuts
+
+
+@pytest.mark.usefixtures("tiny_parts")
+def test_an_old_chain_is_not_cut_because_its_last_row_may_place_an_opening_before_it():
+    ledger, cuts = Ledger(), []
+    imported = CreateAccounts([Account("old", "EUR", flags=AccountFlag.IMPORTED, timestamp=150)])
+    chain = [Transfer(f"t{n}", "a", payee, 1) for n, payee in enumerate([*"bbbbb", "old"])]
+    for time, request in enumerate([ACCOUNTS, imported, CreateTransfers(linked(chain, TransferFlag.LINKED))], 1):
+        ledger.apply(Command(100 * time, [request]), version=OLD)
+
+    assert read_in_parts(ledger, "start", 1000, "", cuts) == read(ledger)
+    assert not cuts
 
 
 def test_an_old_account_imported_with_an_early_time_moves_no_event_that_was_read():

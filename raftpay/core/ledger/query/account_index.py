@@ -35,7 +35,8 @@ RUN_ACCOUNTS: int = 8192
 JOB_ACCOUNTS: int = 1024
 # A search adds up to this many new accounts directly, on the event loop. If there are more, it builds their runs anew.
 NEW_ACCOUNTS_MAX: int = 256
-_BUILDING: Final = LongWork("index of accounts")
+# The index stays in memory, so its growth must stop well before the node's memory ends.
+_BUILDING: Final = LongWork("index of accounts", step_bytes=64 << 20)
 # This matches one "key":"value" pair in the JSON text of metadata.
 _PAIR: Final = re.compile(rb'"(?:[^"\\]|\\.)*":"(?:[^"\\]|\\.)*"')
 _ROW_BITS: Final = 32

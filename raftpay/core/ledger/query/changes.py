@@ -4,7 +4,8 @@ records an account change or ends a transaction (row.py). A *position* is the pa
 is a position together with its lineage.
 
 `ChangeFeed` decides the order: at each position, whether an account's opening or a row comes next. `_Page` turns those
-into events. A page never ends inside a *chain*, which is a group of rows that were applied atomically.
+into events. A page never ends inside a *chain*, which is a group of rows that were applied atomically. But a reader may
+ask for a page in parts, which it then joins. A long chain is *cut* for such a reader, so that the node holds little.
 
 Events are built on demand from the same rows that queries read, so they add no cost to a payment. For speed, every row
 is first turned into a transfer event, column by column. For a note, an expiry or a row of the audit log, that event is
@@ -30,11 +31,11 @@ from raftpay.core.ledger.query.queries import METADATA_PER_PAGE_MAX, Queries, is
 from raftpay.core.ledger.query.reply_records import account_record
 from raftpay.core.ledger.row import LedgerRow
 from raftpay.core.ledger.sealed_history import BalancedColumns, BalancedRow
-from raftpay.core.ledger.slices import Slices
+from raftpay.core.ledger.slices import UNLIMITED_MEMORY, QueryMemory, Slices
 from raftpay.core.ledger.tables.account_details import Details
 from raftpay.core.ledger.tables.ledger_tables import LedgerTables
 from raftpay.model.audit import AuditRecord, try_stored_subject
-from raftpay.model.change_feed import LedgerPosition, Lineages, PackedPage, TransferColumns
+from raftpay.model.change_feed import LedgerPosition, Lineages, PackedPage, PagePart, TransferColumns
 from raftpay.model.continuations import has_continuation
 from raftpay.model.fields import decode_metadata
 from raftpay.model.flags import (
@@ -60,6 +61,13 @@ EVENTS_PER_PAGE_MAX: Final = 16_384
 ITEMS_PER_PAGE_MAX: Final = 2048
 # Where rows or accounts may have much metadata, only this many are read at once.
 _HEAVY_ROWS: Final = 64
+# While the node is short of memory, only this many are.
+SHORT_STEP_ROWS: Final = 32
+# A chain is cut once it has this size, or the second size while memory is short. An event counts as its metadata plus
+# _EVENT_BYTES, so that a full batch without metadata is normally not cut.
+_PART_BYTES: Final = 1 << 20
+_SHORT_PART_BYTES: Final = 128 << 10
+_EVENT_BYTES: Final = 100
 # Fewer transfers than this are not worth the column format.
 _PACKED_ROWS_MIN: Final = 4
 
@@ -97,6 +105,8 @@ class _Chains(NamedTuple):
     ends: list[int]
     # Whether the reader may see each row. This is filled only for a reader that is limited to an account prefix.
     are_shown: list[bool]
+    # True if the rows are only a part of one chain. `ends` then has the end of that part.
+    is_cut: bool = False
 
     def between(self, first: int, last: int) -> BalancedColumns:
         return self.columns.part(first - self.first, last - self.first)
@@ -169,19 +179,26 @@ class ChangeFeed:
         return (yield from self.packed_page(at, limit=limit, lineages=lineages, prefix=prefix, since=since)).unpacked()
 
     def packed_page(
-        self, at: LedgerPosition, *, limit: int, lineages: Lineages, prefix: str, since: int
+        self,
+        at: LedgerPosition,
+        *,
+        limit: int,
+        lineages: Lineages,
+        prefix: str,
+        since: int,
+        part: PagePart = "whole",
+        memory: QueryMemory = UNLIMITED_MEMORY,
     ) -> Slices[PackedPage]:
         """Return the same events as `page` in the wire format, which holds most transfers in `columns`, not `items`."""
         lineage, end = lineages.of_event_after(at.order)
-        page = _Page(self, at, lineage=lineage, prefix=prefix)
+        page = _Page(self, at, lineage=lineage, prefix=prefix, part=part, memory=memory)
         try:
             since = yield from self._fill(page, end, limit=limit, prefix=prefix, since=since)
         finally:
             self._long_chain_readers.pop(page, None)
         cursor = lineages.cursor_at(page.at)
-        return PackedPage(
-            page.items, f"{cursor}@{since}" if since else cursor, self.is_end(page.at), columns=page.columns
-        )
+        cursor = f"{cursor}@{since}" if since else cursor
+        return PackedPage(page.items, cursor, self.is_end(page.at), columns=page.columns, is_cut=page.is_cut)
 
     def _fill(self, page: _Page, end: LedgerPosition | None, *, limit: int, prefix: str, since: int) -> Slices[int]:
         """Add events to the page until it is full, skipping those before the first event at or after the time `since`.
@@ -192,10 +209,10 @@ class ChangeFeed:
         start = page.at
         limit = min(limit, ITEMS_PER_PAGE_MAX)
         # A position's `order` grows by one with each event, whether or not the reader may see it.
-        order_max = start.order + EVENTS_PER_PAGE_MAX
+        order_max = start.order + (1 if page.part == "rest" else EVENTS_PER_PAGE_MAX)
         # The rows that were read last, or None if all of them have been added.
         chains: _Chains | None = None
-        while page.size < METADATA_PER_PAGE_MAX:
+        while page.size < page.size_max and not page.is_cut:
             capacity = min(limit - page.count, order_max - page.at.order)
             if capacity <= 0 or self.is_end(page.at) or page.at == end:
                 break
@@ -206,7 +223,7 @@ class ChangeFeed:
                 # Metadata fills a page quickly, so read few rows if the page has much of it or is still empty.
                 may_be_heavy = page.at == start or page.size > METADATA_PER_PAGE_MAX // 4
                 count = _HEAVY_ROWS if may_be_heavy else EVENTS_PER_SLICE
-                if not is_filtered:
+                if not is_filtered and page.part != "rest":
                     count = min(count, capacity)
                 chains = yield from self._read_chains(page, count, prefix)
             elif not is_filtered and (plain := self._next_plain_accounts(page.at, end, capacity)):
@@ -218,6 +235,7 @@ class ChangeFeed:
                 stop_row = self._end_of_next_rows(page, chains, end, capacity=capacity, since=since)
                 yield from page.add_rows(chains, stop_row, packs=not is_filtered)
                 if page.at.row >= chains.ends[-1]:
+                    page.is_cut = chains.is_cut
                     chains = None
 
             if since:
@@ -229,7 +247,9 @@ class ChangeFeed:
     ) -> int:
         """Return the row number up to which the page takes rows now: as many as fit before the next account opens."""
         stop_row = min(self._next_account_row(page.at), (end or self.extent).row)
-        if stop_row > page.at.row + 1:
+        if page.part == "rest":
+            stop_row = page.at.row + 1
+        elif stop_row > page.at.row + 1:
             if since:
                 stop_row = min(stop_row, page.end_of_early_rows(chains, since))
             else:
@@ -267,13 +287,16 @@ class ChangeFeed:
         return 0 if try_stored_subject(row.metadata) is None else AuditRecord.of(row.id, row.reference).time
 
     def _read_chains(self, page: _Page, count: int, prefix: str) -> Slices[_Chains]:
-        """Read about `count` rows from the page's position, or more if the first linked chain is longer."""
+        """Read about `count` rows from the page's position, or more until the first chain ends or is cut."""
         first = page.at.row
         metadata_size = 0
         chains = _Chains(first, BalancedColumns(), [], [])
+        # Before command version 4, the place of an account's opening depends on all rows of the next chain.
+        is_order_recorded = self._v4_start is not None and first >= self._v4_start.row
         while True:
             yield
-            last = min(first + min(count, EVENTS_PER_SLICE), self.extent.row)
+            count_max = SHORT_STEP_ROWS if page.memory.is_short else EVENTS_PER_SLICE
+            last = min(first + min(count, count_max), self.extent.row)
             assert first < last, "the ledger has only whole chains"
             rows = yield from self._history.balanced_columns(first, last)
             chains.columns.extend(rows)
@@ -286,8 +309,10 @@ class ChangeFeed:
                 return chains
             # The first chain goes on beyond these rows.
             first = last
-            count = 2 * count
             metadata_size += sum(map(len, rows["metadata"]))
+            count = _HEAVY_ROWS if metadata_size > METADATA_PER_PAGE_MAX // 4 else 2 * count
+            if page.must_cut(last - chains.first, metadata_size, may_cut=is_order_recorded):
+                return chains._replace(ends=[last], is_cut=True)
             if metadata_size > _LONG_CHAIN_METADATA:
                 yield from self._wait_for_turn(page)
 
@@ -383,7 +408,14 @@ def _are_linked_to_next(rows: BalancedColumns) -> list[bool]:
 class _Page:
     """A page of events while it is being built, for a reader that may see the accounts with `prefix`."""
 
-    def __init__(self, changes: ChangeFeed, at: LedgerPosition, *, lineage: str, prefix: str) -> None:
+    def __init__(
+        self, changes: ChangeFeed, at: LedgerPosition, *, lineage: str, prefix: str, part: PagePart, memory: QueryMemory
+    ) -> None:
+        self.part = part
+        self.memory = memory
+        # The page ends once it has this much metadata.
+        self.size_max = _SHORT_PART_BYTES if memory.is_short else METADATA_PER_PAGE_MAX
+        self.is_cut = False
         self._accounts = changes._tables.accounts
         self._history = changes._history
         self._queries = changes._queries
@@ -418,6 +450,14 @@ class _Page:
         """What to add to a row's number to get the sequence number of its event, until the next account is opened."""
         return self._sequence - self.at.row + 1
 
+    def must_cut(self, event_count: int, metadata_size: int, *, may_cut: bool = True) -> bool:
+        """Return whether to cut a chain of which this much was read. Raises MemoryShortError if it does not fit."""
+        size_bytes = metadata_size + event_count * _EVENT_BYTES
+        self.memory.expect_reply(self.size + size_bytes)
+        if not may_cut or self.part == "whole":
+            return False
+        return size_bytes >= (_SHORT_PART_BYTES if self.memory.is_short else _PART_BYTES)
+
     def drop_if_before(self, since: int) -> int:
         """Drop the page's events if even the last is before the time `since`.
 
@@ -434,8 +474,10 @@ class _Page:
         `first_action_time` is the time of the event for an account whose stored time is 0.
         """
         accounts = self._accounts
+        first_account = self.at.account
+        metadata_size = 0
         is_linked = True
-        while is_linked:
+        while is_linked and not self.is_cut:
             account = self.at.account
             is_linked = bool(accounts.flags[account] & LINKED)
             self.at = LedgerPosition(self.at.row, account + 1)
@@ -443,10 +485,12 @@ class _Page:
                 (details,) = yield from accounts.details.read([account])
                 self.items.append(self._opening(account, details, first_action_time, is_linked=is_linked))
                 _reference, metadata = details
-                self.size += len(metadata)
+                metadata_size += len(metadata)
+            self.is_cut = is_linked and self.must_cut(self.at.account - first_account, metadata_size)
             if self.at.account % EVENTS_PER_SLICE == 0:
                 yield
-        if self.items:
+        self.size += metadata_size
+        if self.items and not self.is_cut:
             self._end_chain(len(self.items) - 1)
 
     def add_plain_accounts(self, accounts: range) -> Slices[None]:
@@ -457,7 +501,7 @@ class _Page:
             self.at = LedgerPosition(self.at.row, account + 1)
             self.items.append(self._opening(account, details, 0, is_linked=False))
             self.size += len(details[1])
-            if self.size >= METADATA_PER_PAGE_MAX:
+            if self.size >= self.size_max:
                 break
 
     def end_of_early_rows(self, chains: _Chains, since: int) -> int:
@@ -488,7 +532,7 @@ class _Page:
         if EXPIRY in columns["flags"][start : start + row_count]:
             # Take fewer rows, because the event of an expiry also carries the metadata of its hold.
             row_count = min(row_count, _HEAVY_ROWS)
-        rows_until_full = bisect_left(running_sizes, METADATA_PER_PAGE_MAX - self.size) + 1
+        rows_until_full = bisect_left(running_sizes, self.size_max - self.size) + 1
         return self.at.row + min(row_count, rows_until_full)
 
     def add_rows(self, chains: _Chains, last: int, *, packs: bool) -> Slices[None]:
@@ -512,7 +556,7 @@ class _Page:
             self.at = LedgerPosition(stop, self.at.account)
             if stop < last:
                 yield
-        if self._prefix:
+        if self._prefix and not chains.is_cut:
             self._end_chains(chains, first_new)
 
     def _end_chains(self, chains: _Chains, first: int) -> None:
@@ -583,6 +627,7 @@ class _Page:
     def _transaction_with_earlier_legs(self, note: LedgerRow, move: Change) -> Slices[Change | None]:
         """Build the event of a transaction that began before the rows at hand, by reading its legs again."""
         legs = yield from self._history.balanced_rows(note.first_leg_row(), note.row)
+        self.memory.expect_reply(self.size + sum(len(leg.ledger_row.metadata) for leg in legs))
         records = []
         for leg in legs:
             _kind, status = _KINDS[leg.ledger_row.flags & KINDS]
