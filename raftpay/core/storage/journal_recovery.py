@@ -1,16 +1,11 @@
-"""Recovers a journal when it is opened: tells a torn tail from corruption, and completes interrupted operations.
+"""Recovers a journal when it is opened: erases a torn tail, and completes interrupted operations.
 
-A *torn tail* is the end of a write that a power failure has interrupted. The *fault* is the first entry that is missing
-or wrong. The *superblock* is the journal's file of metadata, and its *mirror* is a copy outside the journal's folder.
+The *fault* is the first entry that is missing or wrong. The *superblock* is the journal's file of metadata, and its
+*mirror* is a copy outside the journal's folder.
 
-1. If the fault is known to have been synced, the journal is corrupt, and none of its entries is changed. The superblock
-   says how far the journal was synced, and each record's header says how far it was when that record was written. The
-   highest of these indexes counts, even if it is in a valid header after the fault.
-2. Otherwise, if some sector of the fault ends in zeros, it is a torn tail. It is erased durably, with everything after
-   it. But the journal is corrupt if no power failure explains the fault:
-   - all its sectors were written; or
-   - it, or an earlier entry, turns up further on, as after a misdirected write; or
-   - its file is missing, and a later one was written.
+1. The scan says what is in the fault's place, and how far the journal was synced. Even a valid header after the fault
+   counts as evidence of that. journal_damage.py then decides between a torn tail and corruption.
+2. A torn tail is erased durably, with everything after it. In a corrupt journal, no entry is changed.
 3. Entries that are kept, but not known to be synced, are rewritten and synced. After a failed fsync in the previous
    process, they may exist only in the page cache. The superblock is rewritten first for a similar reason: a killed
    process may not have synced it, and a power failure could then revive a truncation that was completed long ago.
@@ -19,11 +14,8 @@ or wrong. The *superblock* is the journal's file of metadata, and its *mirror* i
 5. The mirror may hold a copy of the last sync's records, which were written to both files at once (tail_copy.py). They
    count as synced, so before anything else, what a power failure has torn of them is completed from the copy.
 
-For example, entry 8 has a wrong crc and ends in zeros. If the journal is known to be synced only up to entry 7, entry 8
-is a torn tail and is erased. If it is known to be synced up to entry 8 or further, opening raises CorruptionError.
-
 A torn tail has no acknowledged entry. An entry is acknowledged only after a sync has durably recorded in the mirror
-that the journal reaches that far (journal.py). `superblock.current` includes what the mirror says, so rule 1 applies.
+that the journal reaches that far (journal.py). `superblock.current` includes what the mirror says, so rule 1 sees it.
 """
 
 from collections.abc import Sequence
@@ -31,6 +23,7 @@ from dataclasses import dataclass, field, replace
 
 from raftpay.core.storage.advice import REBUILD_ADVICE
 from raftpay.core.storage.disk import Disk, DiskFile
+from raftpay.core.storage.journal_damage import Damage, damage_of_record, is_torn_tail
 from raftpay.core.storage.journal_file import RESET_NAME, JournalFile, erase, journal_file_name, journal_file_number
 from raftpay.core.storage.journal_format import (
     FILE_HEADER_BYTES,
@@ -39,7 +32,6 @@ from raftpay.core.storage.journal_format import (
     decode_file_header,
     decode_header,
     find_headers,
-    has_lost_sector,
     padded,
     scan_records,
 )
@@ -117,9 +109,8 @@ class _Fault:
     name: str  # The journal file.
     offset: int  # The byte in that file, or 0 if the file or its header is at fault.
     index: int  # The entry that should be there.
+    damage: Damage
     reason: str
-    is_torn: bool  # True if an interrupted write can explain the fault, as opposed to corruption.
-    is_file_missing: bool = False
 
 
 class _Scan:
@@ -205,22 +196,19 @@ class _Scan:
         expected = self.superblock.current.first_file
         for number in numbers:
             if self.fault is None and number != expected:
-                self.record_fault(
-                    journal_file_name(expected), 0, "the file is missing", is_torn=True, is_file_missing=True
-                )
+                self.record_fault(journal_file_name(expected), 0, Damage.LAST_FILE_MISSING, "the file is missing")
             expected = number + 1
             file = self.disk.open(journal_file_name(number))
             self.opened.append(file)
             data = file.pread(file.size(), 0)
             self.recovery.bytes_scanned += len(data)
-            if self.fault is not None and self.fault.is_file_missing and not _is_zero(data, 0):
-                # A power failure cannot lose a journal file and keep a later one that was written.
-                self.fault = replace(self.fault, is_torn=False)
+            if self.fault is not None and self.fault.damage is Damage.LAST_FILE_MISSING and not _is_zero(data, 0):
+                self.fault = replace(self.fault, damage=Damage.EARLIER_FILE_MISSING)
             is_kept = self.fault is None and self.read_file(file, number, data, is_newest=number == numbers[-1])
             if not is_kept:
                 self.scan_later_headers(file.name, data, 0)
         if self.fault is None and self.durable_index >= self.next_index:
-            self.record_fault(journal_file_name(expected), 0, "the journal ends before it", is_torn=False)
+            self.record_fault(journal_file_name(expected), 0, Damage.NOTHING, "the journal ends before it")
 
     def read_file(self, file: DiskFile, number: int, data: bytes, *, is_newest: bool) -> bool:
         """Add a file and its valid records to `self.files`. Return False if none of the file is usable."""
@@ -229,10 +217,10 @@ class _Scan:
         if header is None:
             is_only_preallocated = is_newest and _is_zero(data, 0)
             if not is_only_preallocated:
-                self.record_fault(file.name, 0, "the header was never written", is_torn=True)
+                self.record_fault(file.name, 0, Damage.UNWRITTEN_FILE, "the header was never written")
             return False
         if header.number != number:
-            self.record_fault(file.name, 0, f"it is journal file {header.number} under another name", is_torn=False)
+            self.record_fault(file.name, 0, Damage.WRONG_FILE, f"it is journal file {header.number} under another name")
             return False
         if self.files and not self.try_continue_with(header):
             return False
@@ -244,8 +232,7 @@ class _Scan:
         self.files.append(journal_file)
         self.durable_index = max(self.durable_index, run.durable_index)
         if not _is_zero(data, run.end):
-            reason, is_torn = self.diagnose(data, journal_file)
-            self.record_fault(file.name, run.end, reason, is_torn=is_torn)
+            self.record_fault(file.name, run.end, *self.diagnose(data, journal_file))
             self.scan_later_headers(file.name, data, run.end)
         return True
 
@@ -258,33 +245,25 @@ class _Scan:
             f"{journal_file_name(header.number)} goes on at entry {header.first_index} "
             f"after term {header.previous_term}, not after {previous.last_term}"
         )
-        are_entries_missing = header.first_index > self.next_index
-        self.record_fault(previous.file.name, previous.end, reason, is_torn=are_entries_missing)
+        damage = Damage.FILE_ENDS_EARLY if header.first_index > self.next_index else Damage.WRONG_FILE
+        self.record_fault(previous.file.name, previous.end, damage, reason)
         return False
 
-    def diagnose(self, data: bytes, journal_file: JournalFile) -> tuple[str, bool]:
-        """Return what is wrong after a journal file's last valid record, and whether unwritten sectors explain it."""
+    def diagnose(self, data: bytes, journal_file: JournalFile) -> tuple[Damage, str]:
+        """Return what follows a journal file's last valid record, and the words for it."""
         start = journal_file.end
         header = decode_header(data, start, self.superblock.current.salt)
         if header is None:
             header_end = min(start + RECORD_HEADER_BYTES, len(data))
-            return "the record's header is wrong", has_lost_sector(data, start, header_end)
+            return damage_of_record(data, start, header_end), "the record's header is wrong"
         stop = start + RECORD_HEADER_BYTES + header.length
         if header.index != journal_file.last_index + 1 or header.term < journal_file.last_term or stop > len(data):
-            return f"entry {header.index} of term {header.term} ({header.length} bytes) lies in its place", False
-        return "the crc of the record is wrong", has_lost_sector(data, start, padded(stop))
+            other = f"entry {header.index} of term {header.term} ({header.length} bytes)"
+            return Damage.MISPLACED_RECORD, f"{other} lies in its place"
+        return damage_of_record(data, start, padded(stop)), "the crc of the record is wrong"
 
-    def record_fault(
-        self, name: str, offset: int, reason: str, *, is_torn: bool, is_file_missing: bool = False
-    ) -> None:
-        self.fault = _Fault(
-            name=name,
-            offset=offset,
-            index=self.next_index,
-            reason=reason,
-            is_torn=is_torn,
-            is_file_missing=is_file_missing,
-        )
+    def record_fault(self, name: str, offset: int, damage: Damage, reason: str) -> None:
+        self.fault = _Fault(name=name, offset=offset, index=self.next_index, damage=damage, reason=reason)
 
     def scan_later_headers(self, name: str, data: bytes, start: int) -> None:
         """Scan the record headers after a fault, to learn how far the journal was synced and find misplaced entries."""
@@ -300,13 +279,13 @@ class _Scan:
                 self.misplaced = f"entry {header.index} is in {name} at byte {position}, where it does not belong"
 
     def check_not_corrupt(self) -> None:
-        """Raise CorruptionError if the scan found a fault, unless an unsynced, interrupted write explains it."""
+        """Raise CorruptionError if the scan found a fault, unless that is a torn tail."""
         self.check_synced_term()
         fault = self.fault
         if fault is None:
             return
-        was_synced = fault.index <= self.durable_index
-        if fault.is_torn and not was_synced and self.misplaced is None:
+        damage = fault.damage if self.misplaced is None else Damage.MISPLACED_RECORD
+        if is_torn_tail(damage, index=fault.index, synced_index=self.durable_index):
             return
         reason = fault.reason if self.misplaced is None else f"{fault.reason}; {self.misplaced}"
         raise CorruptionError(

@@ -4,7 +4,7 @@ replica/start_repair.py uses this when a node cannot start. It asks for the `gap
 and finally calls `write`. The *superblock* is the journal's file of metadata.
 
 The new journal must have every entry that this node may have acknowledged. Otherwise its vote could elect a leader that
-lacks such an entry. So, as in journal_recovery.py, only an unsynced, interrupted write is dropped from the log's end.
+lacks such an entry. So only a torn tail is dropped from the log's end, and journal_damage.py decides what is one.
 
 An index and a term identify an entry on every node (Raft paper 5.3). A damaged entry may have lost its term too. Say
 entry 5 is lost, entry 4 has term 2, and entry 6 has term 3. Then entry 5 may have either term. It is taken only from a
@@ -29,6 +29,7 @@ from typing import Final, NamedTuple
 from raftpay.core.storage.atomic_files import read_whole, run_steps, temporary_name, write_temporary
 from raftpay.core.storage.disk import SECTOR_BYTES, Disk
 from raftpay.core.storage.journal import Entry
+from raftpay.core.storage.journal_damage import Damage, damage_of_record, is_torn_tail
 from raftpay.core.storage.journal_file import RESET_NAME, journal_file_name, journal_file_number
 from raftpay.core.storage.journal_format import (
     FILE_HEADER_BYTES,
@@ -39,7 +40,6 @@ from raftpay.core.storage.journal_format import (
     decode_payload,
     encode_record,
     find_headers,
-    has_lost_sector,
     padded,
     unchecked_length,
 )
@@ -247,7 +247,7 @@ class SalvagedJournal:
             index = before.log_index + 1
             if self._payload_at(index) is not None:
                 before = EntryId(log_index=index, term=self._records[index].term)
-            elif self._ends_before(index):
+            elif is_torn_tail(self._damage_at(index), index=index, synced_index=self._synced_index):
                 return
             else:
                 yield self._gap_after(before, current_term)
@@ -315,33 +315,30 @@ class SalvagedJournal:
         is_last_in_file = not rest_of_file.strip(b"\0")
         return is_last_in_file and self._file_starts.get(next_index) == span.number + 1
 
-    def _ends_before(self, index: int) -> bool:
-        """Return whether the log ends before entry `index`, which is not intact, so that no peer need supply it.
-
-        That is so if the entry was never written, or only by an interrupted, unsynced write.
-        """
-        if index <= self._synced_index:
-            return False
+    def _damage_at(self, index: int) -> Damage:
+        """Return what is in the place of entry `index`, which is not intact."""
         if (span := self._span_of(index)) is not None:
-            return has_lost_sector(self._files[span.number], span.start, span.stop)
+            return damage_of_record(self._files[span.number], span.start, span.stop)
         if self._span_of(index - 1) is not None:
-            return not self._has_record_after(index - 1)
-        # It is unknown where the entry would be. So look after the last entry whose place is known.
+            return self._damage_after(index - 1)
         if index > self._index_max:
-            return True
-        placed = [other for other, record in self._records.items() if record.span]
-        placed_before = [other for other in placed if other < index]
-        return bool(placed_before) and not self._has_record_after(max(placed_before))
+            return Damage.NOTHING
+        # It is unknown where the entry would be. So look after the last entry whose place is known. That shows nothing
+        # if a synced entry lies between the two, as one must have been written there.
+        for earlier in range(index - 2, self._synced_index - 1, -1):
+            if self._span_of(earlier) is not None:
+                return self._damage_after(earlier)
+        return Damage.PLACE_UNKNOWN
 
-    def _has_record_after(self, index: int) -> bool:
-        """Return whether there is a sign of a lost record right after entry `index`, whose place must be known."""
+    def _damage_after(self, index: int) -> Damage:
+        """Return what follows entry `index`, whose place must be known."""
         span = self._span_of(index)
         assert span is not None
-        if index < self._synced_index or self._is_in_lost_file(index + 1, span.number):
-            return True
-        is_in_same_file = self._has_damaged_header(span.number, span.stop)
-        is_in_next_file = self._has_damaged_header(span.number + 1, FILE_HEADER_BYTES)
-        return is_in_same_file or is_in_next_file
+        if self._is_in_lost_file(index + 1, span.number):
+            return Damage.EARLIER_FILE_MISSING
+        is_in_same_file = self._has_altered_header(span.number, span.stop)
+        is_in_next_file = self._has_altered_header(span.number + 1, FILE_HEADER_BYTES)
+        return Damage.ALTERED_RECORD if is_in_same_file or is_in_next_file else Damage.NOTHING
 
     def _is_in_lost_file(self, index: int, number: int) -> bool:
         """Return whether file `number` or the next is missing, and a later one shows that `index` was written."""
@@ -356,12 +353,12 @@ class SalvagedJournal:
             numbers.append(span.number)
         return numbers
 
-    def _has_damaged_header(self, number: int, start: int) -> bool:
+    def _has_altered_header(self, number: int, start: int) -> bool:
         """Return whether file `number` has a record header at `start` that was fully written, but is invalid."""
         data = self._files.get(number, b"")
         stop = start + RECORD_HEADER_BYTES
-        is_written = stop <= len(data) and not has_lost_sector(data, start, stop)
-        return is_written and decode_header(data, start, self._salt) is None
+        is_invalid = stop <= len(data) and decode_header(data, start, self._salt) is None
+        return is_invalid and damage_of_record(data, start, stop) is Damage.ALTERED_RECORD
 
     def fill(self, index: int, term: int, payload: bytes) -> bool:
         """Take a peer's entry for a gap. Return False if its size does not match the gap's space in the old file."""

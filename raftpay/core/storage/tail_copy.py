@@ -24,6 +24,7 @@ import msgspec
 from crc32c import crc32c
 
 from raftpay.core.storage.disk import Disk, DiskFile
+from raftpay.core.storage.journal_damage import is_partly_written
 from raftpay.core.storage.journal_file import journal_file_name
 from raftpay.core.storage.journal_format import RECORD_HEADER_BYTES, decode_header, find_headers
 from raftpay.errors import UnreadableError
@@ -80,17 +81,12 @@ def complete_tail(disk: Disk, copy: TailCopy, salt: int) -> bool:
     with closing(disk.open(name)) as file, suppress(UnreadableError):
         stored = file.pread(len(copy.records), copy.offset)
         is_whole = stored == copy.records
-        if is_whole or (_is_torn(stored, copy.records) and _is_same_version(file, stored, copy, salt)):
+        if is_whole or (is_partly_written(stored, copy.records) and _is_same_version(file, stored, copy, salt)):
             # Even whole records are written again, because they may exist only in the page cache.
             file.pwrite(copy.records, copy.offset)
             file.fdatasync()
             return not is_whole
     return False
-
-
-def _is_torn(stored: bytes, records: bytes) -> bool:
-    """Return whether an interrupted write of `records` over zeros can have left the `stored` bytes."""
-    return len(stored) == len(records) and all(byte in (0, right) for byte, right in zip(stored, records, strict=True))
 
 
 def _is_same_version(file: DiskFile, stored: bytes, copy: TailCopy, salt: int) -> bool:
