@@ -304,8 +304,8 @@ def choose_clusters(statuses: Mapping[str, NodeStatus]) -> list[list[str]]:
             continue
         if status.founding_id == main.founding_id or _may_take_over(status, main):
             clusters.setdefault(status.founding_id, []).append(address)
-        # A cluster that `is_past` is no rival: it is closed or replaced, or is the standby of a replaced cluster.
-        elif status.leads and not known.is_past(nodes[address]):
+        # A cluster that `is_obsolete` is no rival: it is closed or replaced, or is the standby of a replaced cluster.
+        elif status.leads and not known.is_obsolete(nodes[address]):
             raise ConfigError(
                 f"there are two ledgers: one at {clusters[main.founding_id][0]}, another at {address}. "
                 "Nothing was sent: give only the addresses of the cluster that you mean, and of its standby"

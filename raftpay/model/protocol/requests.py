@@ -341,7 +341,7 @@ class Greeting(Request, frozen=True):
     """The client's handshake. It states the lineage of the ledger that the client knows, or None if it knows none."""
 
     # A node refuses the connection's writes if this is not its ledger's lineage, and None turns that check off. So
-    # raftpay's own client never sends None. Until it has chosen a ledger, it sends NO_LINEAGE (live_ledger.py), for
+    # raftpay's own client never sends None. Until it has chosen a ledger, it sends NO_LINEAGE (known_ledger.py), for
     # which every ledger refuses writes.
     lineage: Unsigned | None = None
 
