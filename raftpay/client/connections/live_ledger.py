@@ -48,7 +48,7 @@ class KnownClusters:
         self._standby_or_closed: set[int] = set()
 
     def record_handshake(self, address: str, node: Welcome) -> None:
-        """Learn from a node's reply which clusters were replaced, whether its own may take payments, and its members."""
+        """Learn from a node's reply which clusters were replaced, the state of its own, and its members."""
         if node.is_copy:
             return
         # A ledger that is open, or was open before another took over, has replaced all its ancestors.
@@ -89,8 +89,8 @@ class KnownClusters:
     def is_obsolete(self, node: Welcome) -> bool:
         """Return whether the node's cluster is closed, replaced, or the standby of a replaced cluster.
 
-        A replaced cluster that still calls itself live is not obsolete, because it may still take payments. The commands
-        then refuse to choose between the two ledgers (admin/discovery.py).
+        A replaced cluster that still calls itself live is not obsolete, because it may still take payments. The
+        commands then refuse to choose between the two ledgers (admin/discovery.py).
         """
         state = state_of(node)
         if state is LedgerState.CLOSED:
