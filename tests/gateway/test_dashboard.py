@@ -183,6 +183,7 @@ def test_the_search_finds_ids_references_and_metadata(up, page):
     assert ledger(page, search="nobody") == []
     assert page.texts("#ledger-body p")[0].startswith("Nothing found")
     assert page.texts("#ledger-body p")[1].startswith("A declined payment is found only by its id")
+    assert "The program that sent it has the id" in page.texts("#ledger-body p")[2]
 
 
 def test_hostile_text_stays_text(up, page):
@@ -306,6 +307,33 @@ def test_a_partition_and_a_lost_disk_are_seen_in_the_timeline(up, page):
     page.wait_for_text("#rate .deed", "n1 started")
     page.wait(lambda: page.texts("#node-list .role").count("follower") == 2)
     page.wait_for_text("#events tr", "has caught up")
+    page.wait(lambda: page.texts('[data-node="n2"] [role="alert"]') == [""])
+
+
+def test_the_error_of_a_slow_start_goes_once_the_node_answers(up, page):
+    page.order("n3", "kill")
+    page.execute_script("""
+        const real = fetch;
+        window.fetch = async (path, options) => {
+            const reply = await real(path, options);
+            return options.method === "POST" ? Response.json({detail: "n3 does not answer"}, {status: 500}) : reply;
+        };
+    """)
+    page.order("n3", "start")
+
+    page.wait_for_text('[data-node="n3"] [role="alert"]', "n3 does not answer")
+    page.wait(lambda: page.texts('[data-node="n3"] [role="alert"]') == [""])
+    assert page.texts('[data-node="n3"] .role')[0] in ("follower", "leader")
+
+
+def test_nobody_is_told_to_start_a_node_that_is_starting(up, page):
+    advice = page.execute_async_script("""
+        const finding = {condition: "node_down", node: "n1", advice: "sudo systemctl start raftpay"};
+        const testing = {nodes: [{name: "n1", state: "running"}]};
+        import(new URL("tester.js", location)).then(({adviceOf}) => arguments[0](adviceOf(finding, testing)));
+    """)
+
+    assert "still starting" in advice
 
 
 def test_a_failover_is_seen_and_the_page_says_when_the_cluster_has_ended(up, page):
@@ -514,6 +542,9 @@ def test_a_limited_token_sees_its_accounts_until_it_expires(page, secure_cluster
         for view in ({"accounts": ""}, {"search": "oven"}, {"balances": ""}):
             assert ledger(page, **view)[0][0] == "bakery:till"
             assert "butcher" not in page.texts("#ledger-body")[0]
+        assert ledger(page, search="bak")[0][0] == "bakery:till"
+        assert ledger(page, search="nosuch") == []
+        assert page.texts("#ledger-body p")[0].startswith("Nothing found")
         ledger(page, account="bakery:till")
         assert page.texts("#ledger-body > p")[-1] == "No money has moved yet."
 
@@ -523,6 +554,18 @@ def test_a_limited_token_sees_its_accounts_until_it_expires(page, secure_cluster
         field.send_keys(brief, Keys.ENTER)
         page.wait_for_text("#sign-in-error", "expired")
         assert page.texts("#node-list li, #ledger td") == []
+
+
+def test_a_token_that_cannot_be_checked_is_not_let_in(page, secure_cluster):
+    port, unused_port = free_ports(2)
+    options = [f"--address=127.0.0.1:{unused_port}", "--certificate", secure_cluster.config.certificate, "--deadline=1"]
+    with in_process(port, *options):
+        page.get(f"http://127.0.0.1:{port}/")
+        page.one("#sign-in input").send_keys("watcher.mistyped", Keys.ENTER)
+
+        page.wait_for_text("#sign-in-error", "could not be checked")
+        assert page.texts("main:not([hidden])") == []
+        page.get("about:blank")
 
 
 def test_a_spare_is_named_and_no_crown_touches_a_label(page, tmp_path):
@@ -727,6 +770,7 @@ def test_a_closed_month_opens_with_its_final_figures(business, page):
         assert page.texts("#ledger .badge") == [badge]
         ledger(page, account="customers:de:ann", to="2025-11-30", by=by)
         assert (page.texts("#ledger .badge"), page.texts("#ledger dd")[-1]) == ([badge], balance)
+    assert "Not final These figures" in page.texts("#ledger-body")[0]
     assert "Overdraft limit" in page.texts("#ledger dt")
     assert f"from={business.get('/v1/clock')['today'][:8]}01" in page.one(".filters a").get_attribute("href")
 
@@ -776,9 +820,52 @@ def test_an_adjusted_hold_is_shown_as_it_is_now_however_many_payments_follow(bus
     assert (first[1], first[-1]) == ("room", "250.00 EUR")
     assert ledger(page, search="room")[0][-1] == "250.00 EUR"
     last = ledger(page, account="z:guest", **{"from": today})[-1]
-    assert (last[1], last[4], last[-2]) == ("room", "hold, open", "(-250.00)")
+    assert (last[1], last[4], last[-1]) == ("room", "hold, open", "(-250.00)")
     assert business("POST", "/v1/holds/room/void", {}, Idempotency_Key="left").status == 201
     assert ledger(page, search="room")[0][-1] == "250.00 EUR"
+
+
+@pytest.mark.parametrize(("total", "ending"), [(25000, "post"), (300, "void")])
+def test_the_search_shows_the_last_amount_of_a_hold_that_has_ended(business, page, total, ending):
+    id_ = f"ended-{ending}"
+    business.make(f"/v1/accounts/z:{id_}", currency="EUR")
+    business.make(f"/v1/holds/{id_}", debit_account=f"z:{id_}", credit_account="assets:bank", amount="1000")
+    assert business("POST", f"/v1/holds/{id_}/adjust", {"total": str(total)}, Idempotency_Key=f"a-{id_}").status == 201
+    assert business("POST", f"/v1/holds/{id_}/{ending}", {}, Idempotency_Key=f"e-{id_}").status == 201
+    page.get(business.url)
+
+    assert ledger(page, search=id_)[0][-1] == f"{total // 100}.00 EUR"
+
+
+def test_a_statement_by_value_date_has_no_balances_by_booking_time(business, page):
+    page.get(business.url)
+
+    ledger(page, account="customers:de:ann", **{"from": "2025-01-01", "by": "value"})
+
+    assert page.texts("#ledger h3") == ["Holds by booking time, the latest first"]
+    assert page.texts("#ledger th").count("Balance") == 1
+    assert len({button.rect["y"] for button in page.find_elements(By.CSS_SELECTOR, "#ledger .download")}) == 1
+
+
+def test_the_closing_of_an_account_is_not_shown_as_a_forced_charge(business, cluster, page):
+    with Client(cluster.addresses, deadline_s=60) as client:
+        assert client.create_account(Account("z:leaver", "EUR"))
+        assert client.close_account("goodbye", "z:leaver", credit_account="assets:bank")
+    page.get(business.url)
+
+    assert [row[4] for row in ledger(page, account="z:leaver")][:2] == [
+        "closing made permanent",
+        "account z:leaver closed",
+    ]
+    assert page.texts("#ledger .badge") == []
+    for view in ({"account": "z:leaver", "from": "2025-01-01", "by": "booking"}, {"search": "goodbye"}):
+        ledger(page, **view)
+        assert "forced" not in page.texts("#ledger .badge")
+    ledger(page, payment="goodbye/2")
+    assert page.texts(".story .step") == [
+        "Account z:leaver closed by a hold of0.00 EUR",
+        "Closing made permanent0.00 EUR",
+    ]
 
 
 def test_an_open_month_begins_with_the_balance_at_which_the_closed_one_ends(business, page):

@@ -75,7 +75,7 @@ export async function* balances(typedPrefix, { at, by }) {
     const position = asked.prefix === prefix && asked.at === at && asked.by === when.by && when.position;
     return [withQuery("v1/balances.csv", { ...asked, position, depth: depthOf(asked.prefix) }), `${label} ${asked.prefix} ${asked.at ?? "now"}.csv`];
   });
-  form.append(file("Groups", partsOf), file("Accounts", () => DEPTH_MAX));
+  form.append(element("span", { class: "files" }, file("Groups", partsOf), file("Accounts", () => DEPTH_MAX)));
   const [{ whole }, totals] = [table(COLUMNS), rowsOf(0, "Total", shownLines(total, prefix))];
   for (const row of totals) row.classList.add("total");
   whole.className = "tree";

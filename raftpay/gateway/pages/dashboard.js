@@ -24,7 +24,7 @@ const windowSeconds = () => Number(byId("window").value);
 // The doctor needs some seconds to be sure of a partition, whereas the tester knows it at once.
 function verdictOnCut(cluster, testing, time) {
   const alone = cutOffNodes(testing);
-  const cut = alone.length ? `${alone.join(" and ")} ${alone.length > 1 ? "are" : "is"} cut off` : testing.cuts[0].join(" cannot reach ");
+  const cut = alone.length ? `${new Intl.ListFormat("en-GB").format(alone)} ${alone.length > 1 ? "are" : "is"} cut off` : testing.cuts[0].join(" cannot reach ");
   if (cluster.takes_payments && !alone.includes(cluster.leader)) return ["warn", `${cut}, and ${cluster.leader} leads.`, `It takes payments. ${time}`];
   return ["bad", `${cut}, and no node leads a majority yet.`, `Payments wait for a leader. ${time}`];
 }
@@ -159,6 +159,9 @@ async function askTester() {
   draw();
 }
 
+// A sum that is too wide for its column may then break only after a comma.
+const inGroups = (sum) => sum.split(/(?<=,)/).map((digits) => element("span", { class: "digits" }, digits));
+
 async function askTotals() {
   try {
     // raftpay's own accounts have no currency, and no money.
@@ -171,7 +174,7 @@ async function askTotals() {
     state.isUnbalanced = items.some((line) => !line.is_balanced);
     const { whole, add } = table({ Currency: "", Accounts: "number", Debits: "number", Credits: "number", Held: "number", Balanced: "number" });
     for (const line of items) {
-      const sums = [line.debits_posted, line.credits_posted, line.debits_pending].map((sum) => money(sum, line.decimals));
+      const sums = [line.debits_posted, line.credits_posted, line.debits_pending].map((sum) => inGroups(money(sum, line.decimals)));
       add([line.currency, count(line.accounts), ...sums, line.is_balanced ? "yes" : element("b", { class: "bad" }, "NO")]);
     }
     show(byId("totals"), items.length ? whole : element("p", { class: "quiet" }, "There are no accounts yet."));

@@ -75,12 +75,16 @@ export function signOut(refusal = "") {
   location.reload();
 }
 
-// One request tries the token, because the gateway counts each wrong one.
-async function refusalOf(token) {
+const refused = (why) => `The token was refused: ${why}`;
+
+// Why the token is not let in, or "". One request tries it, because the gateway counts each wrong one.
+// wasAccepted: this tab has signed in with it before, so an outage need not keep it out.
+async function objectionTo(token, { wasAccepted }) {
   try {
     await send("v1/cluster", { token });
   } catch (failure) {
-    if ([401, 429].includes(failure.status)) return failure.message;
+    if ([401, 429].includes(failure.status)) return refused(failure.message);
+    if (failure.isOutage && !wasAccepted) return "The token could not be checked, because the cluster or the gateway does not answer. Try again.";
   }
   return "";
 }
@@ -89,21 +93,25 @@ export async function signIn() {
   const form = byId("sign-in");
   const input = form.querySelector("input");
   let token = sessionStorage.getItem(TOKEN);
-  let refusal = sessionStorage.getItem(REFUSAL);
+  const refusal = sessionStorage.getItem(REFUSAL);
   sessionStorage.removeItem(REFUSAL);
   sessionStorage.removeItem(TOKEN);
   form.addEventListener("submit", (event) => event.preventDefault());
-  while (!token || (refusal = await refusalOf(token))) {
-    write(byId("sign-in-error"), refusal ? `The token was refused: ${refusal}` : "");
+  let objection = token ? await objectionTo(token, { wasAccepted: true }) : refusal && refused(refusal);
+  while (!token || objection) {
+    write(byId("sign-in-error"), objection ?? "");
     form.hidden = false;
     input.select();
     input.focus();
     await new Promise((resolve) => form.addEventListener("submit", resolve, { once: true }));
     token = input.value.trim();
+    write(byId("sign-in-error"), "");
+    form.querySelector("button").ariaBusy = "true";
+    objection = await objectionTo(token, { wasAccepted: false });
+    form.querySelector("button").ariaBusy = "false";
   }
   sessionStorage.setItem(TOKEN, token);
   form.reset();
-  write(byId("sign-in-error"), "");
   form.hidden = true;
 }
 

@@ -13,6 +13,7 @@ const KEPT_VIEWS_MAX = 10;
 const NOTHING_FOUND = [
   "Nothing found. Ids, references and key=value must match exactly.",
   "A declined payment is found only by its id, and only if the refusal has used that id up. For a refused capture, search for its hold.",
+  "The ledger keeps no reference of a declined payment. The program that sent it has the id and the reason, for example in its outbox.",
 ];
 
 const ACCOUNTS = {
@@ -30,6 +31,13 @@ async function refusal(id) {
   return story?.declined && declined(story.declined);
 }
 
+// A limited token may ask only for prefixes within its own, and no account that it may see has another.
+async function accountsBeginningWith(text) {
+  const own = await ownPrefix();
+  const [shorter, prefix] = text.length < own.length ? [text, own] : [own, text];
+  return prefix.startsWith(shorter) ? listing(ACCOUNTS, "v1/accounts", { prefix }) : null;
+}
+
 // By their titles, the searches that this text can mean.
 function searches(typed) {
   const text = typed.trim();
@@ -45,7 +53,7 @@ function searches(typed) {
   });
   return {
     ...(isId && {
-      "Accounts that begin with it": () => listing(ACCOUNTS, "v1/accounts", { prefix: text }),
+      "Accounts that begin with it": () => accountsBeginningWith(text),
       "Transfer with this id": () => listing(TRANSFERS, "v1/transfers", { id: text }),
     }),
     ...(isId && fitsPath(text) && { "Transaction with this id": () => transaction(text), "Declined payment with this id": () => refusal(text) }),

@@ -103,12 +103,14 @@ export function drawNodes(seen, testing, isKnown) {
   const shown = zones.flatMap(([zone, members]) => [...(hasZones ? [headingOf(zone, members)] : []), ...members.map((node) => rowOf(node.name).whole)]);
   const list = byId("node-list");
   if (shown.length !== list.children.length || shown.some((row, index) => row !== list.children[index])) list.replaceChildren(...shown);
+  const answers = (node) => ["leader", "follower"].includes(node.kind);
+  const areAllWell = nodes.every((node) => answers(node) && !node.cause);
   nodes.forEach((node) => {
     const row = rowOf(node.name);
     row.whole.className = `${node.kind} ${node.colour}`;
     write(row.role, node.role);
     write(row.details, node.details.join(" · "));
     row.details.title = row.details.textContent;
-    row.buttons.update(node.process);
+    row.buttons.update(node.process, { answers: answers(node), areAllWell });
   });
 }

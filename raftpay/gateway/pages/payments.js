@@ -11,9 +11,19 @@ const isSuccessor = (one) => has(one, "pending") && one.id.includes(" ");
 const deadline = (one) => `${time(new Date(Date.parse(`${one.time.slice(0, 19)}Z`) + one.timeout_s * 1000).toISOString())} UTC`;
 const parties = (one) => [link("account", one.debit_account), link("account", one.credit_account)];
 
-export const marks = (transfer) => (has(transfer, "forced") ? [" ", badge("forced", "warn")] : []);
+// The accounts that a hold closes.
+const closedBy = (one) => ["debit", "credit"].filter((side) => has(one, `closing_${side}`)).map((side) => one[`${side}_account`]).join(" and ");
+// A closing is made permanent by a forced capture of nothing, which is no charge. `withClosings` sets `ends_closing`.
+const mayEndClosing = (one) => has(one, "forced") && has(one, "post_pending") && one.amount === "0";
+
+export const marks = (transfer) => (has(transfer, "forced") && !transfer.ends_closing ? [" ", badge("forced", "warn")] : []);
 
 export function kindOf(one) {
+  if (one.ends_closing) return "closing made permanent";
+  if (has(one, "pending") && closedBy(one)) {
+    const isUndone = ["voided", "expired"].includes(one.pending_status);
+    return `${isSome(one.amount) ? "hold, " : ""}account ${closedBy(one)} closed${isUndone ? ", and reopened" : ""}`;
+  }
   if (has(one, "pending")) {
     const captured = isSome(one.captured) && `${money(one.captured, one.decimals)} captured`;
     const state = { pending: captured ? `${money(one.remaining, one.decimals)} still held` : "open", posted: !captured && "captured" }[one.pending_status] ?? one.pending_status;
@@ -30,13 +40,28 @@ function sumOf(one) {
   return one.pending_status === "pending" && one.remaining ? String(BigInt(one.captured) + BigInt(one.remaining)) : one.amount;
 }
 
+async function lookUp(ids) {
+  const [asked, found] = [ids.map((id) => ["id", id]), []];
+  while (asked.length) found.push(...(await ask(`v1/transfers?${new URLSearchParams(asked.splice(0, 20))}`)).items);
+  return found;
+}
+
+function markClosings(transfers, holds) {
+  for (const one of transfers.filter(mayEndClosing)) one.ends_closing = holds.some((hold) => hold.id === one.target_id && closedBy(hold));
+}
+
+// items: transfers, or lines that each have one.
+export async function withClosings(items) {
+  const transfers = items.map((one) => one.transfer ?? one);
+  markClosings(transfers, await lookUp(transfers.filter(mayEndClosing).map((one) => one.target_id)));
+  return items;
+}
+
 // Only a lookup by id tells how much of a hold was captured.
 async function withWholeHolds(items) {
-  const shown = items.filter((one) => !isSuccessor(one));
-  const ids = shown.filter((one) => has(one, "pending") && one.captured == null).map((one) => ["id", one.id]);
-  const found = [];
-  while (ids.length) found.push(...(await ask(`v1/transfers?${new URLSearchParams(ids.splice(0, 20))}`)).items);
-  return shown.map((one) => found.find((hold) => hold.id === one.id) ?? one);
+  const listed = await withClosings(items.filter((one) => !isSuccessor(one)));
+  const found = await lookUp(listed.filter((one) => has(one, "pending") && one.captured == null).map((one) => one.id));
+  return listed.map((one) => found.find((hold) => hold.id === one.id) ?? one);
 }
 
 export const TRANSFERS = {
@@ -60,7 +85,7 @@ export const declined = ({ result, sentence, iso_reason }) =>
   element("article", { class: "declined" },
     element("p", {}, badge("Declined", "bad"), " ", element("code", {}, result), iso_reason ? ` (${iso_reason})` : ""),
     element("p", {}, ...withCode(sentence)),
-    quiet("No money moved under this id."));
+    quiet("No money moved under this id. Its accounts, amount and time are known only to the program that sent it."));
 
 function step(title, sum, details, attributes = {}) {
   const head = element("p", { class: "step" }, ...title, element("span", { class: "number" }, sum));
@@ -74,7 +99,8 @@ function retell(items, isComplete) {
   const shown = (minor) => amount(String(minor), first);
 
   function titleOf(one, minor) {
-    if (has(one, "pending")) return ["Hold placed", minor, one.timeout_s && `until ${deadline(one)}`];
+    if (one.ends_closing) return ["Closing made permanent", minor];
+    if (has(one, "pending")) return [closedBy(one) ? `Account ${closedBy(one)} closed by a hold of` : "Hold placed", minor, one.timeout_s && `until ${deadline(one)}`];
     if (has(one, "adjust")) {
       const [before, after] = [sums.total, (sums.total = BigInt(one.hold_total ?? 0))];
       return [after > before ? "Hold raised to" : after < before ? "Hold lowered to" : "Hold renewed for", after, one.timeout_s && `deadline moved to ${deadline(one)}`];
@@ -109,6 +135,7 @@ function retell(items, isComplete) {
 export async function* payment(id) {
   const story = await ask(`${pathOf("transfers", id)}/story`);
   if (story.declined) return yield declined(story.declined);
+  markClosings(story.items, story.items);
   const [first] = story.items;
   const [[from, to], { steps, named }] = [parties(first), retell(story.items, story.is_complete)];
   const open = first.pending_status === "pending" && first.remaining;

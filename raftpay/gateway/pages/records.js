@@ -148,7 +148,9 @@ export async function readCalendar() {
     // Says whether the first page of a statement or of sums is final.
     note({ is_final, notice }) {
       if (is_final) return quiet(badge("Final", "good"), ` By value date. ${summary}`);
-      return notice ? quiet(badge("Not final", "warn"), `${notice.replace("Not final:", "")} ${summary}`) : quiet(summary);
+      if (!notice) return quiet(summary);
+      const sentence = notice.replace(/^Not final: (.)/, (_, first) => first.toUpperCase());
+      return quiet(badge("Not final", "warn"), ` ${sentence} ${sentence.includes("midnight") ? lock : summary}`);
     },
   };
 }

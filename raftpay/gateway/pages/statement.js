@@ -2,7 +2,7 @@
 
 import { element, money } from "./elements.js";
 import { Failure, ask } from "./gateway.js";
-import { OPEN_HOLDS, kindOf, marks } from "./payments.js";
+import { OPEN_HOLDS, kindOf, marks, withClosings } from "./payments.js";
 import { amount, byField, field, figures, filters, isDay, link, listing, nextPage, pathOf, quiet, readCalendar, remarks, saving, statusOf, time, withQuery } from "./records.js";
 
 const LINES = {
@@ -11,6 +11,7 @@ const LINES = {
     time(transfer.time), [link("payment", transfer.id), ...marks(transfer)], link("account", counterparty), remarks(transfer), value_date ?? "",
     `${direction === "debit" ? "-" : "+"}${money(transfer.amount, transfer.decimals)}`, money(balance, transfer.decimals),
   ],
+  complete: withClosings,
 };
 
 const ACTIVITY = {
@@ -23,6 +24,14 @@ const ACTIVITY = {
       kind === "hold" ? element("span", { class: "quiet" }, `(${signed})`) : signed, money(balance, transfer.decimals),
     ];
   },
+  complete: withClosings,
+};
+
+// Activity has its balances by booking time, which would contradict those of a statement by value date.
+const ACTIVITY_WITHOUT_BALANCES = {
+  ...ACTIVITY,
+  columns: Object.fromEntries(Object.entries(ACTIVITY.columns).slice(0, -1)),
+  cells: (line) => ACTIVITY.cells(line).slice(0, -1),
 };
 
 const titled = (title, list) => (list ? [element("div", {}, element("h3", {}, title), list)] : []);
@@ -65,8 +74,7 @@ export async function* statement(id, { from, to, by }) {
     link("account", id, { ...month(0), by }, "This month"),
     link("account", id, { ...month(1), by }, "Last month"),
     link("account", id, {}, "Latest"),
-    file("Download CSV", "statement.csv", "csv"),
-    file("camt.053", "camt053", "xml"),
+    element("span", { class: "files" }, file("Download CSV", "statement.csv", "csv"), file("camt.053", "camt053", "xml")),
   );
   if (!from && !to && by !== "value") {
     yield* titled("Open holds", await listing(OPEN_HOLDS, "v1/holds", { account: id }));
@@ -84,5 +92,6 @@ export async function* statement(id, { from, to, by }) {
   }
   yield (await listing(LINES, `${path}/statement`, query, page)) ?? quiet(from || to ? "No money moved in this period." : "No money has moved yet.");
   // A hold moves no money, so the statement has no line for it.
-  yield* titled("Holds, the latest first", await listing(ACTIVITY, `${path}/activity`, { from, to, zone: period.zone, holds_only: true }));
+  const [title, kind] = period.by === "value" ? ["Holds by booking time", ACTIVITY_WITHOUT_BALANCES] : ["Holds", ACTIVITY];
+  yield* titled(`${title}, the latest first`, await listing(kind, `${path}/activity`, { from, to, zone: period.zone, holds_only: true }));
 }

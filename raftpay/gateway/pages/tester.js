@@ -5,6 +5,8 @@ import { ask, report } from "./gateway.js";
 
 // The supervisor watches a starting node for a while, and takes one order after another.
 const ORDER_TIMEOUT_S = 70;
+// The reason why an order has failed is shown for at least this long.
+const NOTE_S = 5;
 let refresh;
 let isLoadRunning = false;
 
@@ -20,7 +22,10 @@ function onClick(button, orderOf, note = byId("order-note")) {
     if (!path) return;
     button.ariaBusy = "true";
     report(note, null);
-    await ask(path, { body, timeout_s: ORDER_TIMEOUT_S }).catch((failure) => report(note, failure));
+    await ask(path, { body, timeout_s: ORDER_TIMEOUT_S }).catch((failure) => {
+      report(note, failure);
+      Object.assign(note.dataset, { failedAt: Date.now(), action: body.action });
+    });
     await refresh();
     button.ariaBusy = "false";
   };
@@ -55,9 +60,12 @@ export function nodeButtons(node) {
   const whole = element("details", { class: "faults" }, summary, element("p", { class: "orders" }, ...buttons), note);
   let wasAlive = true;
 
-  function update(process) {
+  // A failed start is past once this node answers. Any other order may have failed because of another node.
+  function update(process, { answers, areAllWell }) {
     whole.hidden = !process;
     if (!process) return;
+    const isPast = note.dataset.action === "start" ? answers : areAllWell;
+    if (isPast && Date.now() - note.dataset.failedAt > NOTE_S * 1000) report(note, null);
     const isAlive = ["running", "paused"].includes(process.state);
     // Show "Start" when the node dies, but let the tester fold the menu again.
     if (wasAlive && !isAlive) whole.open = true;
@@ -103,7 +111,9 @@ export const harmOf = (load) => load?.count && { lost: load.count.lost + load.co
 // Under `raftpay up`, the state of the processes tells exactly how to bring the nodes back.
 export function adviceOf(finding, testing) {
   const isMeant = (node) => (finding.condition === "node_down" ? node.name === finding.node : finding.cause === "no_quorum");
-  const missing = (testing?.nodes ?? []).filter((node) => node.state !== "running" && isMeant(node));
+  const meant = (testing?.nodes ?? []).filter(isMeant);
+  const missing = meant.filter((node) => node.state !== "running");
+  if (meant.length && !missing.length) return "No process has to be started. Wait for a node that is still starting, or undo the faults on the tab Cluster.";
   const steps = missing.map(({ name, state }) => (state === "paused" ? `Resume ${name}, which is paused.` : `Start ${name}.`));
   return steps.length ? `${steps.join(" ")} The button is under the node's Faults, on the tab Cluster.` : finding.advice;
 }
