@@ -247,7 +247,7 @@ class SalvagedJournal:
             index = before.log_index + 1
             if self._payload_at(index) is not None:
                 before = EntryId(log_index=index, term=self._records[index].term)
-            elif is_torn_tail(self._damage_at(index), index=index, synced_index=self._synced_index):
+            elif self._ends_before(index):
                 return
             else:
                 yield self._gap_after(before, current_term)
@@ -314,6 +314,10 @@ class SalvagedJournal:
         rest_of_file = self._files[span.number][span.stop :]
         is_last_in_file = not rest_of_file.strip(b"\0")
         return is_last_in_file and self._file_starts.get(next_index) == span.number + 1
+
+    def _ends_before(self, index: int) -> bool:
+        """Return whether the log ends before entry `index`, which is not intact, so that no peer need supply it."""
+        return is_torn_tail(self._damage_at(index), index=index, synced_index=self._synced_index)
 
     def _damage_at(self, index: int) -> Damage:
         """Return what is in the place of entry `index`, which is not intact."""
