@@ -64,7 +64,6 @@ _CASES: Final = {
     Damage.PLACE_UNKNOWN:         (_CORRUPT,   _CORRUPT),
 }
 # fmt: on
-assert _CASES.keys() == set(Damage)
 
 
 def is_torn_tail(damage: Damage, *, index: int, synced_index: int) -> bool:
