@@ -108,7 +108,9 @@ def test_memory_that_the_allocator_has_kept_keeps_out_no_query():
     QueryMemoryGuard(free, None).check()
 
 
-async def test_a_client_reads_a_chain_whole_that_no_node_could_send_at_once(run_cluster):
+async def test_a_client_reads_a_chain_whole_that_no_node_could_send_at_once(run_cluster, monkeypatch):
+    # The free memory falls faster here than a reused measurement allows for.
+    monkeypatch.setattr("raftpay.server.load.query_memory._REUSE_S_MAX", 0)
     async with run_cluster(STEADY) as cluster:
         await cluster.leader()
         async with AsyncClient(cluster.config.client_addresses, deadline_s=20) as client:
