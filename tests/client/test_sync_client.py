@@ -101,6 +101,11 @@ def test_no_method_passes_for_a_coroutine_function_with_mocks() -> None:
     assert [name for name, method in methods if inspect.iscoroutinefunction(inspect.unwrap(method))] == []
 
 
+@pytest.mark.parametrize("name", ["hold", "statement", "operate", "post_transaction"])
+def test_a_debugger_finds_the_source_of_a_wrapped_method(name) -> None:
+    assert f"def {name}(" in inspect.getsource(getattr(Client, name))
+
+
 def test_client_and_async_client_have_the_same_methods() -> None:
     def signatures(kind: type) -> dict[str, str]:
         return {
