@@ -25,7 +25,6 @@ from numpy.typing import NDArray
 
 from raftpay.core.history.account_history import AccountHistory, TimeFloors
 from raftpay.core.history.archive import Archive
-from raftpay.core.history.columns import BALANCES
 from raftpay.core.history.index.keys import KeyKind, key_of
 from raftpay.core.history.index.run_reader import KeySearch
 from raftpay.core.history.missing import MissingSegments
@@ -329,13 +328,8 @@ class SealedFiles:
     def balanced_columns(self, first: int, last: int) -> Slices[BalancedColumns]:
         found = BalancedColumns()
         for part in self._parts(RowQuery(first, last, last - first)):
-            found.extend((yield from self._reader.read(partial(self._balanced_columns, *part))))
+            found.extend((yield from self._reader.read(partial(self._reader.balanced_columns, *part))))
         return found
-
-    def _balanced_columns(self, number: int, places: range) -> BalancedColumns:
-        balances = self._archive.lookup(number).columns(places, BALANCES).values()
-        fields = zip(*map(structs.astuple, self._reader.rows(number, places)), strict=True)
-        return BalancedColumns([*map(list, fields), *(column.tolist() for column in balances)])
 
     def _parts(self, query: RowQuery) -> Iterator[tuple[int, range]]:
         """Yield each segment with rows in the query's range, and the positions of those rows, in the query's order."""

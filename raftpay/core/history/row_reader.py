@@ -24,7 +24,14 @@ from raftpay.core.history.index.runs import ORDINALS_MAX
 from raftpay.core.history.missing import MissingSegments
 from raftpay.core.ledger.query import account_walk
 from raftpay.core.ledger.row import LedgerRow
-from raftpay.core.ledger.sealed_history import AccountRow, AccountRows, FailedId, RowQuery, TargetTotals
+from raftpay.core.ledger.sealed_history import (
+    AccountRow,
+    AccountRows,
+    BalancedColumns,
+    FailedId,
+    RowQuery,
+    TargetTotals,
+)
 from raftpay.core.ledger.slices import Answer, HistoryWait, Slices
 from raftpay.errors import HistoryMissingError, StorageError, detached
 from raftpay.model.flags import TARGETED
@@ -256,12 +263,35 @@ class RowReader:
         misses.check()
         return rows
 
+    def balanced_columns(self, number: int, places: range) -> BalancedColumns:
+        """Return the rows at `places` as columns, each with the balances of its two accounts right after it."""
+        lookup = self._archive.lookup(number)
+        misses = read_cache.Misses(MISSES_MAX)
+        found = BalancedColumns()
+        columns = found.all
+        for place, record in zip(places, lookup.records(places), strict=True):
+            try:
+                cells = self._cells(lookup, place, record)
+            except WouldWaitError as error:
+                misses.add(error)
+                continue
+            cells.extend(lookup.balances(record, is_debit=True))
+            cells.extend(lookup.balances(record, is_debit=False))
+            for index in range(len(cells)):
+                column = columns[index]
+                column.append(cells[index])
+        misses.check()
+        return found
+
     def _row(self, lookup: lookup_reader.LookupFile, place: int, record: bytes) -> LedgerRow:
+        return LedgerRow(*self._cells(lookup, place, record))
+
+    def _cells(self, lookup: lookup_reader.LookupFile, place: int, record: bytes) -> list[Any]:
         cells = lookup.cells(place, record)
         flags = cells[_FLAGS]
         if flags & TARGETED:
             cells[_TARGET_ID] = self._id_of(lookup, cells[_LINK])
-        return LedgerRow(*cells)
+        return cells
 
     def _id_of(self, lookup: lookup_reader.LookupFile, row: int) -> str:
         """Return the id of a row in the segment of `lookup`, or in an earlier one."""

@@ -363,10 +363,6 @@ class RowBlock(RowColumns):
     def next_block(self) -> RowBlock:
         return RowBlock(self.end, self.first_hold_number + len(self.hold_rows), self.first_failed + len(self.failed))
 
-    def change(self, offset: int) -> tuple[int, int]:
-        """Return the (pending, posted) amounts that the row at `offset` added to the balances of its two accounts."""
-        return balance_change(self.flags[offset], self.amounts[offset], self.target_amounts[offset])
-
     def ledger_row(self, offset: int) -> LedgerRow:
         return self.at(offset, self.first + offset)
 

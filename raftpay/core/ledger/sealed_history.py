@@ -168,6 +168,10 @@ class BalancedColumns:
         return self.all[_FIELDS[field]]
 
     def extend(self, later: BalancedColumns) -> None:
+        """Append rows. Do not use `later` after that, because empty columns take over its lists instead of a copy."""
+        if not self.all[0]:
+            self.all = later.all
+            return
         for own, cells in zip(self.all, later.all, strict=True):
             own.extend(cells)
 

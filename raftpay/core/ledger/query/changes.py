@@ -26,6 +26,7 @@ from msgspec.structs import replace
 
 from raftpay.core.ledger.legacy_audit_text import try_account_action
 from raftpay.core.ledger.notes import NoteKind, note_details
+from raftpay.core.ledger.query.event_columns import ROW_KINDS, are_linked_to_next, transfer_events
 from raftpay.core.ledger.query.history import RowHistory
 from raftpay.core.ledger.query.queries import METADATA_PER_PAGE_MAX, Queries, is_shown, transaction_of
 from raftpay.core.ledger.query.reply_records import account_record
@@ -36,7 +37,6 @@ from raftpay.core.ledger.tables.account_details import Details
 from raftpay.core.ledger.tables.ledger_tables import LedgerTables
 from raftpay.model.audit import AuditRecord, try_stored_subject
 from raftpay.model.change_feed import LedgerPosition, Lineages, PackedPage, PagePart, TransferColumns
-from raftpay.model.continuations import has_continuation
 from raftpay.model.fields import decode_metadata
 from raftpay.model.flags import (
     EXPIRY,
@@ -45,13 +45,9 @@ from raftpay.model.flags import (
     NOTE,
     OPENED_CLOSED,
     OPENED_IMPORTED,
-    PENDING,
-    POST,
-    REVERSAL,
-    VOID,
 )
 from raftpay.model.internal_accounts import SYSTEM_PREFIX
-from raftpay.model.records import AccountRecord, BalanceRecord, Change, ChangePage, PendingStatus, TransferRecord
+from raftpay.model.records import AccountRecord, BalanceRecord, Change, ChangePage, TransferRecord
 from raftpay.model.types import AUDIT_ACCOUNT, TIME_MAX
 
 # These limits bound the events read between two yields, the events read for one page, and the events that a page
@@ -71,22 +67,10 @@ _EVENT_BYTES: Final = 100
 # Fewer transfers than this are not worth the column format.
 _PACKED_ROWS_MIN: Final = 4
 
-# The columns that go from rows into events unchanged, and those of them that are left out if they have only zeros.
-_AS_STORED: Final = [name for name in TransferColumns.__struct_fields__ if name in LedgerRow.__struct_fields__]
-_OPTIONAL: Final = ("value_date", "hold_total")
 # If a chain of linked transfers has more characters of metadata than this, only one page at a time may read it. A chain
 # can have eight times as much metadata as a request, because posts and reversals inherit their targets' metadata.
 _LONG_CHAIN_METADATA: Final = 4 << 20
 
-# For each kind of row, the kind of its event and the status in the event's record. 0 is an ordinary transfer.
-_KINDS: Final[dict[int, tuple[str, PendingStatus]]] = {
-    0: ("transfer.made", ""),
-    REVERSAL: ("transfer.reversed", ""),
-    PENDING: ("hold.placed", "pending"),
-    POST: ("hold.posted", ""),
-    VOID: ("hold.voided", ""),
-    EXPIRY: ("hold.expired", "expired"),
-}
 _NOTE_KINDS: Final = {
     NoteKind.FREEZE: "account.frozen",
     NoteKind.UNFREEZE: "account.unfrozen",
@@ -301,7 +285,7 @@ class ChangeFeed:
             rows = yield from self._history.balanced_columns(first, last)
             chains.columns.extend(rows)
             chains.ends.extend(
-                [row for row, is_linked in enumerate(_are_linked_to_next(rows), first + 1) if not is_linked]
+                [row for row, is_linked in enumerate(are_linked_to_next(rows), first + 1) if not is_linked]
             )
             if prefix:
                 chains.are_shown.extend(self._are_shown(rows, prefix))
@@ -386,23 +370,6 @@ class ChangeFeed:
         if accounts.flags[account] & OPENED_IMPORTED or accounts.ids[account].startswith(SYSTEM_PREFIX):
             return False  # The timestamp of such an account does not say when it was opened.
         return accounts.created_at[account] < time
-
-
-def _are_linked_to_next(rows: BalancedColumns) -> list[bool]:
-    """Return for each row whether the next row belongs to the same atomic group, such as a chain or a transaction."""
-    flags = rows["flags"]
-    transactions = rows["transaction_id"]
-    if not any(flags) and not any(transactions):
-        return [False] * len(rows)
-    cells = zip(flags, transactions, rows["amount"], rows["target_amount"], strict=True)
-    return [
-        bool(
-            bits & LINKED
-            or (transaction_id and bits != NOTE)  # A transaction ends with its note.
-            or (bits and has_continuation(bits, amount, reserved))  # The next row reserves the rest of the hold.
-        )
-        for bits, transaction_id, amount, reserved in cells
-    ]
 
 
 class _Page:
@@ -630,7 +597,7 @@ class _Page:
         self.memory.expect_reply(self.size + sum(len(leg.ledger_row.metadata) for leg in legs))
         records = []
         for leg in legs:
-            _kind, status = _KINDS[leg.ledger_row.flags & KINDS]
+            _kind, status = ROW_KINDS[leg.ledger_row.flags & KINDS]
             records.append(self._queries.record_of(leg.ledger_row, status))
         return self._transaction(note, move, legs, records)
 
@@ -664,24 +631,8 @@ class _Page:
 
     def _transfer_events(self, rows: BalancedColumns) -> TransferColumns:
         """Build a transfer event for each row. For rows that are not transfers, only sequence and cursor are valid."""
-        names = self._accounts.ids
-        currencies = self._accounts.currencies
-        offset = self._sequence_offset
-        head = f"{self._lineage}-"
-        tail = f"-{self.at.account}"
-        unchanged = {name: rows[name] for name in _AS_STORED if name not in _OPTIONAL or any(rows[name])}
-        return TransferColumns(
-            sequence=[row + offset for row in rows["row"]],
-            cursor=[f"{head}{row + 1}{tail}" for row in rows["row"]],
-            kind=[_KINDS[bits & KINDS][0] for bits in rows["flags"]],
-            is_linked=_are_linked_to_next(rows),
-            debit_account=[names[account] for account in rows["debit"]],
-            credit_account=[names[account] for account in rows["credit"]],
-            currency=[currencies[account] for account in rows["debit"]],
-            by=rows["caller"],
-            balances=rows.all[-8:],  # The last columns are the four balances of each of the two accounts.
-            **unchanged,
-        )
+        head, tail = f"{self._lineage}-", f"-{self.at.account}"
+        return transfer_events(self._accounts, rows, self._sequence_offset, head, tail)
 
     def _transaction(
         self, note: LedgerRow, move: Change, legs: Sequence[BalancedRow], records: Sequence[TransferRecord]

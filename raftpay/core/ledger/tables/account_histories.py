@@ -13,7 +13,6 @@ may be hundreds of thousands of them.
 from bisect import bisect_left, bisect_right
 from typing import Final
 
-from raftpay.core.ledger.row import RowBlock
 from raftpay.core.ledger.sealed_history import Balances
 from raftpay.core.ledger.tables.accounts import Accounts
 from raftpay.core.ledger.tables.row_lists import RowLists
@@ -21,8 +20,6 @@ from raftpay.core.ledger.tables.row_store import RowStore
 from raftpay.model.flags import EXPIRY
 
 CHECKPOINT_ROWS: Final = 32
-# `count & CHECKPOINT_MASK` equals `count % CHECKPOINT_ROWS` at half the cost.
-CHECKPOINT_MASK: Final = CHECKPOINT_ROWS - 1
 
 
 class AccountHistories:
@@ -81,30 +78,4 @@ class AccountHistories:
 
     def balances_at(self, account: int, position: int) -> Balances:
         """Return the account's balances after the row at `position`, an index into its row list."""
-        rows = self.rows[account]
-        count = position + 1
-        # Go back from the next stored balances. They are at the next multiple of CHECKPOINT_ROWS, or else after the
-        # account's last row.
-        stored_count = min(count + -count % CHECKPOINT_ROWS, len(rows))
-        balances = self._stored_balances(account, stored_count)
-        for block, offset in self._transfers.places(rows[count:stored_count]):
-            balances = _without_row(balances, account, block, offset)
-        return balances
-
-    def _stored_balances(self, account: int, count: int) -> Balances:
-        """Return the balances after the account's first `count` rows, which are all its rows or end at a checkpoint."""
-        if count & CHECKPOINT_MASK:
-            pending_debits, posted_debits, pending_credits, posted_credits = self._accounts.balance_columns()
-            return pending_debits[account], posted_debits[account], pending_credits[account], posted_credits[account]
-        end = count // CHECKPOINT_ROWS * 4
-        debits_pending, debits_posted, credits_pending, credits_posted = self.rows.checkpoints[account][end - 4 : end]
-        return debits_pending, debits_posted, credits_pending, credits_posted
-
-
-def _without_row(balances: Balances, account: int, block: RowBlock, offset: int) -> Balances:
-    """Return the account's balances with the effect of a row subtracted."""
-    debits_pending, debits_posted, credits_pending, credits_posted = balances
-    pending, posted = block.change(offset)
-    if block.debits[offset] == account:
-        return debits_pending - pending, debits_posted - posted, credits_pending, credits_posted
-    return debits_pending, debits_posted, credits_pending - pending, credits_posted - posted
+        return self.rows.balances_after(account, position + 1, self._transfers)

@@ -1,4 +1,4 @@
-"""Keeps each account's list of rows and its checkpoints up to date. account_histories.py explains and reads them.
+"""Keeps each account's list of rows and its checkpoints, and derives past balances. account_histories.py explains them.
 
 `base` is always RowStore.base. Rows below it are *dead*, and which of those a list still has may differ between nodes.
 """
@@ -6,7 +6,11 @@
 from array import array
 from bisect import bisect_left
 
+from raftpay.core.ledger import row_arithmetic
+from raftpay.core.ledger.row_cells import Row
+from raftpay.core.ledger.sealed_history import Balances
 from raftpay.core.ledger.tables.account_store import AccountStore
+from raftpay.core.ledger.tables.row_store import RowStore
 from raftpay.support.native import cells
 from raftpay.support.native.cells import NumberLists
 
@@ -60,6 +64,36 @@ class RowLists:
         dead_checkpoints = dead // self._checkpoint_rows
         if dead_checkpoints:
             del rows[: dead_checkpoints * self._checkpoint_rows], checkpoints[: dead_checkpoints * 4]
+
+    def balances_after(self, account: int, count: int, transfers: RowStore) -> Balances:
+        """Return the account's balances after the first `count` rows of its history."""
+        rows = self.lists.of(account)
+        # Go back from the next stored balances. They are at the next checkpoint, or else after the account's last row.
+        stored_count = min(count + -count % self._checkpoint_rows, cells.size(rows))
+        if self._is_at_checkpoint(stored_count):
+            end = stored_count // self._checkpoint_rows * 4
+            stored = self.checkpoints[account][end - 4 : end]
+            debits_pending, debits_posted, credits_pending, credits_posted = stored
+        else:
+            debits_pending = self._accounts.debits_pending_of(account)
+            debits_posted = self._accounts.debits_posted_of(account)
+            credits_pending = self._accounts.credits_pending_of(account)
+            credits_posted = self._accounts.credits_posted_of(account)
+        move = Row()
+        # The newest row is undone first, so that each step gives balances that the account has had, and none overflows.
+        for position in range(stored_count - 1, count - 1, -1):
+            row = cells.get64(rows, position)
+            columns = transfers.cells_of(row)
+            columns.read_move(transfers.place_in(columns, row), move)
+            pending = row_arithmetic.pending_change(move.flags, move.amount, move.target_amount)
+            posted = row_arithmetic.posted_change(move.flags, move.amount)
+            if move.debit == account:
+                debits_pending -= pending
+                debits_posted -= posted
+            else:
+                credits_pending -= pending
+                credits_posted -= posted
+        return debits_pending, debits_posted, credits_pending, credits_posted
 
     def roll_back(self, account: int) -> None:
         """Remove the account's last row."""
