@@ -52,16 +52,22 @@ def group_columns(lines: Sequence[GroupTotals], decimals_of: Callable[[str], int
     """Return the totals of groups of accounts as columns of text, in the order of GROUP_COLUMNS or PERIOD_COLUMNS."""
     currencies = [line.currency for line in lines]
     decimals = {currency: decimals_of(currency) for currency in set(currencies)}
-    # Many sums are zero, such as most pending ones.
-    zeros = {currency: money.format(0, currency, exponent=places) for currency, places in decimals.items()}
-    sums = [
-        [
-            money.format(figure, currency, exponent=decimals[currency]) if figure else zeros[currency]
-            for figure, currency in zip(map(attrgetter(name), lines), currencies, strict=True)
-        ]
-        for name in (PERIOD_SUMS if lines and isinstance(lines[0], PeriodTotals) else SUMS)
-    ]
+    exponents = set(decimals.values())
+    sums = []
+    for name in PERIOD_SUMS if lines and isinstance(lines[0], PeriodTotals) else SUMS:
+        figures = map(attrgetter(name), lines)
+        if len(exponents) == 1:
+            sums.append(money.format_all(figures, *exponents))
+        else:
+            pairs = zip(figures, currencies, strict=True)
+            sums.append([money.format(figure, currency, exponent=decimals[currency]) for figure, currency in pairs])
     return [[line.group for line in lines], currencies, [str(line.accounts) for line in lines], *sums]
+
+
+def groups_csv(lines: Sequence[GroupTotals], decimals_of: Callable[[str], int]) -> str:
+    """Return the totals of groups of accounts as CSV, with the columns of `group_columns`."""
+    groups, currencies, *numbers = group_columns(lines, decimals_of)
+    return csv_of_columns([groups, currencies], numbers=numbers)
 
 
 def pairs_text(metadata: dict[str, str]) -> str:

@@ -31,10 +31,10 @@ from raftpay.payment_files.csv_export import (
     PERIOD_COLUMNS,
     PERIOD_SUMS,
     group_columns,
+    groups_csv,
     lines_csv,
     pairs_text,
 )
-from raftpay.payment_files.csv_writer import csv_of_columns
 from raftpay.support.shell import shell_quote
 from raftpay_cli.amounts import decimals, format_amount
 from raftpay_cli.command import CliCommand, pass_settings
@@ -142,7 +142,7 @@ def _emit_balances_csv(columns: Sequence[str], pages: Iterator[Sequence[GroupTot
     """Print the pages as they arrive, and return whether there was any row."""
     # There is always a first page, and it is empty only if there are no rows at all.
     first_page = next(pages)
-    emit_csv(columns, (csv_of_columns(group_columns(lines, decimals)) for lines in chain([first_page], pages)))
+    emit_csv(columns, (groups_csv(lines, decimals) for lines in chain([first_page], pages)))
     return bool(first_page)
 
 

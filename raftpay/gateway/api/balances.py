@@ -27,8 +27,8 @@ from raftpay.gateway.routes import ApiCall, route
 from raftpay.model import ID_LENGTH_MAX, BalancesQuery, GroupTotals, PeriodLock
 from raftpay.model.days import OFFSET_MINUTES_MAX
 from raftpay.model.money.units import decimals_of
-from raftpay.payment_files.csv_export import GROUP_COLUMNS, PERIOD_COLUMNS, group_columns
-from raftpay.payment_files.csv_writer import csv_of_columns, csv_of_rows
+from raftpay.payment_files.csv_export import GROUP_COLUMNS, PERIOD_COLUMNS, groups_csv
+from raftpay.payment_files.csv_writer import csv_of_rows
 from raftpay.support.times import timestamp_of
 
 
@@ -164,7 +164,7 @@ async def get_balances_csv(call: ApiCall, query: SumsParams) -> ReplyStream:
             else call.client.iter_balance_pages(ledger_query)
         ):
             units = await units_for(call.client, [line.currency for line in lines])
-            yield (header_row + csv_of_columns(group_columns(lines, partial(decimals_of, units=units)))).encode()
+            yield (header_row + groups_csv(lines, partial(decimals_of, units=units))).encode()
             header_row = ""
 
     first_query, finality = await query.query(call, None)

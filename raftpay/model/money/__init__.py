@@ -8,6 +8,7 @@ this module, so "12.34" means the same everywhere.
 """
 
 import re
+from collections.abc import Iterable
 from typing import Final
 
 from raftpay.errors import ConfigError
@@ -106,6 +107,23 @@ def format(amount: int, currency: str, *, exponent: int | None = None) -> str:
     # `zfill` puts its zeros after a minus sign.
     digits = str(amount).zfill(places + (2 if amount < 0 else 1))
     return f"{digits[:-places]}.{digits[-places:]}"
+
+
+def format_all(amounts: Iterable[int], exponent: int) -> list[str]:
+    """Do what `format` does for many amounts with the same number of decimals, in about half the time."""
+    if exponent == 0:
+        return [*map(str, amounts)]
+    zero = format(0, "", exponent=exponent)
+    units, decimals, short_length = slice(-exponent), slice(-exponent, None), exponent + 1
+    texts = []
+    for amount in amounts:
+        if not amount:
+            texts.append(zero)
+        elif len(digits := f"{amount}") > short_length:
+            texts.append(f"{digits[units]}.{digits[decimals]}")
+        else:
+            texts.append(format(amount, "", exponent=exponent))
+    return texts
 
 
 def _describe_valid_form(places: int) -> str:

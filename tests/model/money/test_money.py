@@ -107,3 +107,8 @@ def test_any_text_is_an_amount_or_refused(text: str, currency: str) -> None:
 def test_a_code_without_a_minor_unit_is_not_called_unknown(currency: str) -> None:
     with pytest.raises(money.AmountError, match=rf"^ISO 4217 gives {currency} no number of decimals.*Declare it$"):
         money.check_listed(currency, otherwise="Declare it")
+
+
+@given(st.lists(st.integers(-1100, 1100) | st.integers()), st.integers(0, money.EXPONENT_MAX) | st.integers(0, 3))
+def test_many_amounts_are_formatted_like_each_alone(amounts, exponent):
+    assert money.format_all(amounts, exponent) == [money.format(amount, "X", exponent=exponent) for amount in amounts]
