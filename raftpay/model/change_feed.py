@@ -21,7 +21,7 @@ Transfer events are sent as columns, which takes half the CPU time and a quarter
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import compress, repeat
+from itertools import repeat
 from operator import attrgetter
 from typing import Final, Literal, NamedTuple
 
@@ -182,11 +182,15 @@ class TransferColumns(Struct, frozen=True, omit_defaults=True):
         columns = self.sequence, self.cursor, self.kind, self.timestamp, self.by, transfers, balances, self.is_linked
         return list(map(Change, *columns, strict=False))
 
-    def only(self, are_kept: Sequence[bool]) -> TransferColumns:
-        """Return the columns of those events for which `are_kept` has True."""
+    def at(self, places: Sequence[int]) -> TransferColumns:
+        """Return the columns of the events at these places."""
+
+        def chosen[Cell](cells: list[Cell]) -> list[Cell]:
+            return cells and [cells[place] for place in places]
+
         names = [name for name in self.__struct_fields__ if name != "balances"]
-        kept = {name: [*compress(getattr(self, name), are_kept)] for name in names}
-        return TransferColumns(balances=[[*compress(cells, are_kept)] for cells in self.balances], **kept)
+        kept = {name: chosen(getattr(self, name)) for name in names}
+        return TransferColumns(balances=[*map(chosen, self.balances)], **kept)
 
     def _transfers(self) -> Iterator[TransferRecord]:
         pending_statuses = ["pending" if kind == "hold.placed" else "" for kind in self.kind]

@@ -8,8 +8,8 @@ in place of each value that varies, and that line is the template for the others
 import os
 import re
 from collections.abc import Iterable, Iterator
-from itertools import repeat
-from operator import attrgetter
+from itertools import chain, count, repeat
+from operator import itemgetter
 from typing import Any, Final
 
 import msgspec
@@ -29,6 +29,8 @@ _ChangeJson: Final = defstruct("_ChangeJson", [*Change.__struct_fields__, "is_in
 _TransferJson: Final = defstruct("_TransferJson", [*TransferRecord.__struct_fields__, "hold_id"], gc=False)
 # Making a template takes as long as formatting this many events.
 TEMPLATE_EVENTS_MIN: Final = 16
+# All plain events have the same value in each of these columns.
+_SAME_IF_PLAIN: Final = ("kind", "flags", "is_linked", "value_date")
 # A marker is these digits and the number of its column. They are random, so that no text in the ledger has them.
 _MARKER_START: Final = str(int.from_bytes(b"\x01" + os.urandom(16)))
 _MARKER_DIGITS: Final = 2
@@ -49,20 +51,28 @@ def change_json(change: Change) -> Any:
     return value
 
 
-def event_lines(page: ChangePage) -> list[str]:
-    """Return the page's events in order, each as `unescaped_json` gives it."""
+def event_lines(page: ChangePage) -> Iterator[str]:
+    """Yield the page's events in order, each as `unescaped_json` gives it.
+
+    A line is made only when it is asked for, because all lines of a page together would need fresh memory each time.
+    """
     if not isinstance(page, PackedPage):
-        return [*_lines_of(page.items)]
-    lines = dict(zip(map(attrgetter("sequence"), page.items), _lines_of(with_hold_kinds(page.items)), strict=True))
-    for columns in page.columns:
-        are_plain = _are_plain(columns)
-        others = columns
-        if sum(are_plain) >= TEMPLATE_EVENTS_MIN:
-            plain = columns.only(are_plain)
-            lines.update(zip(plain.sequence, _plain_lines(plain), strict=True))
-            others = columns.only([not is_plain for is_plain in are_plain])
-        lines.update(zip(others.sequence, _lines_of(with_hold_kinds(others.changes())), strict=True))
-    return [lines[sequence] for sequence in sorted(lines)]
+        return _lines_of(page.items)
+    items = zip(page.items, _lines_of(with_hold_kinds(page.items)), strict=True)
+    # The first sequence number and the lines of each run of consecutive events.
+    runs: list[tuple[int, Iterable[str]]] = [(change.sequence, (line,)) for change, line in items]
+    runs += [(columns.sequence[0], _column_lines(columns)) for columns in page.columns]
+    return chain.from_iterable(lines for _, lines in sorted(runs, key=itemgetter(0)))
+
+
+def _column_lines(columns: TransferColumns) -> Iterator[str]:
+    """Fill in the template for every event, and replace the lines of those that are not plain."""
+    are_plain = _are_plain(columns)
+    if sum(are_plain) < TEMPLATE_EVENTS_MIN:
+        return _lines_of(with_hold_kinds(columns.changes()))
+    places = [place for place, is_plain in enumerate(are_plain) if not is_plain]
+    others = dict(zip(places, _lines_of(with_hold_kinds(columns.at(places).changes())), strict=True))
+    return map(others.get, count(), _plain_lines(columns, are_plain.index(True)), strict=False)
 
 
 def _lines_of(changes: Iterable[Change]) -> Iterator[str]:
@@ -76,14 +86,14 @@ def _are_plain(columns: TransferColumns) -> list[bool]:
     return [not (flags or is_linked or day or currency in PREFIXES) for flags, is_linked, day, currency in cells]
 
 
-def _plain_lines(columns: TransferColumns) -> Iterator[str]:
-    """Format plain events. There must be at least two."""
+def _plain_lines(columns: TransferColumns, plain_place: int) -> Iterator[str]:
+    """Format every event as if it were plain, like the one at `plain_place`. There must be at least two."""
     # For each marker, the texts that take its place.
     texts: list[list[str]] = []
 
-    def first_or_marker(cells: list[Any], name: str) -> list[Any]:
-        if not cells or cells.count(cells[0]) == len(cells):
-            return cells[:1]
+    def cell_or_marker(cells: list[Any], name: str) -> list[Any]:
+        if not cells or name in _SAME_IF_PLAIN or (cells[0] == cells[-1] and cells.count(cells[0]) == len(cells)):
+            return cells[plain_place : plain_place + 1]
         marker = f"{_MARKER_START}{len(texts):0{_MARKER_DIGITS}}"
         if name == "metadata":
             texts.append([unescaped_json(decode_metadata(text))[1:-1] if text else "" for text in cells])
@@ -94,8 +104,8 @@ def _plain_lines(columns: TransferColumns) -> Iterator[str]:
     names = [name for name in columns.__struct_fields__ if name != "balances"]
     sample = replace(
         columns,
-        balances=[first_or_marker(cells, "balances") for cells in columns.balances],
-        **{name: first_or_marker(getattr(columns, name), name) for name in names},
+        balances=[cell_or_marker(cells, "balances") for cells in columns.balances],
+        **{name: cell_or_marker(getattr(columns, name), name) for name in names},
     )
     (template,) = _lines_of(sample.changes())
     start, *rests = _MARKED_PAIR.sub(r"\1", template).split(_MARKER_START)
