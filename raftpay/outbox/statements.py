@@ -31,6 +31,7 @@ A transaction that writes does so in its first statement, because SQLite cannot 
 A list is passed as the JSON parameter `rows`, so that each statement has one text, and the database can keep its plan.
 """
 
+import re
 from functools import cache
 from typing import Final
 
@@ -71,6 +72,9 @@ _NEW_VALUES: Final = f"{_NOW}, {_NOW}, 'waiting', '', '', 0, FALSE, FALSE"
 def for_sqlite(statement: str) -> str:
     """Return a statement in SQLite's dialect. That needs no row locks, because it has one writer at a time."""
     statement = statement.replace(_ROWS, "json_each(:rows)").replace(_AMONG, "IN (SELECT * FROM (")
+    # In an update that joins the list, SQLite would find each row by `IN`, and then search the whole list for its item.
+    # The + keeps it from using an index for that condition, so that it goes through the list once.
+    statement = re.sub(r"(json_each\(:rows\)\) v\s+WHERE )([\w.]+ IN )", r"\1+\2", statement)
     statement = statement.replace(_NOW, ":now").replace("strpos(", "instr(")
     statement = statement.replace(_BY_UNNAMED, "INDEXED BY raftpay_outbox_unnamed").replace(_IS_SERIALIZABLE, "FALSE")
     return statement.replace(_LOCKED, "").replace(" SKIP LOCKED", "")
