@@ -13,8 +13,8 @@ from raftpay.model.records import TransferRecord
 
 _HOLD_KEY: Final = "raftpay.hold_that_expired_before_this_capture"
 _KIND_KEY: Final = "raftpay.kind_of_capture_of_the_expired_hold"
-# A search for this pair finds the late captures that would have ended their holds.
-FINAL_CAPTURES: Final = {_KIND_KEY: "final"}
+# Searches for these two pairs find all late captures.
+LATE_CAPTURE_PAIRS: Final = ({_KIND_KEY: "final"}, {_KIND_KEY: "partial"})
 
 
 def marks_of(hold_id: str, flags: int) -> dict[str, str]:

@@ -131,6 +131,7 @@ def handled_events(app):
         (Transfer.capture("bill", "room"), []),
         (Transaction("order", [Transfer.capture("bill", "room")]), []),
         (Transfer.capture("bill", "room", 10, keep_rest=True), ["hold.expired room"]),
+        (Transfer.capture("bill", "room", 30, keep_rest=True), []),
     ],
 )
 def test_all_handlers_get_a_late_capture_as_a_capture(app, other_app, ledger, capture, expiries):
@@ -167,6 +168,17 @@ def test_a_late_capture_and_its_refund_come_back_after_a_second_loss(app, ledger
 
     assert handled_events(app) == ["hold.posted bill", "transfer.reversed refund"]
     assert (app.health().pause, ledger.lookup_accounts(["shop"])[0].balance) == ("", 25)
+
+
+@pytest.mark.parametrize(("amount", "is_back"), [(10, True), (None, False)])
+def test_a_late_capture_that_version_1_has_stored_comes_back_if_it_has_its_amount(app, ledger, amount, is_back):
+    lose_capture(ledger, Transfer.capture("bill", "room", amount), app)
+    app.sql("UPDATE raftpay_outbox SET as_paid = NULL")
+
+    app.work()
+
+    assert ledger.lookup_accounts(["shop"])[0].balance == 10 * is_back
+    assert ("bill: pending_transfer_expired" in app.health().pause) != is_back
 
 
 def test_nobody_can_mark_a_payment_as_a_late_capture(ledger):

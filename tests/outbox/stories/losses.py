@@ -24,7 +24,7 @@ from raftpay import (
     TransferFlag,
     TransferQuery,
 )
-from raftpay.model import TIME_MAX
+from raftpay.model import AMOUNT_MAX, TIME_MAX
 from raftpay.model.audit import audit_id
 from raftpay.model.flags import PENDING, VOID
 from raftpay.model.late_captures import without_marks
@@ -367,14 +367,18 @@ def has(ledger, entry):
 
 
 def events_for_handlers(events):
-    """A late capture counts as a capture. If it is a final one, its hold does not count as expired."""
+    """A late capture counts as a capture. If nothing is left after it, its hold does not count as expired."""
     late = [
         capture
         for event in events
         if event.kind == "transfer.made" and (capture := without_marks(event.transfer)).hold_id
     ]
     kinds = {("transfer.made", capture.id): "hold.posted" for capture in late}
-    ended = {capture.hold_id for capture in late if not capture.flags & TransferFlag.KEEP_REST}
+    taken = Counter()
+    for capture in late:
+        taken[capture.hold_id] += capture.amount if capture.flags & TransferFlag.KEEP_REST else AMOUNT_MAX
+    expired = [event.transfer for event in events if event.kind == "hold.expired"]
+    ended = {hold.hold_id for hold in expired if hold.hold_id in taken and taken[hold.hold_id] >= hold.amount}
     return Counter(
         f"{kinds.get((event.kind, event.transfer.id), event.kind)} {event.transfer.id}"
         for event in events

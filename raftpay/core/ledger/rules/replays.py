@@ -440,6 +440,14 @@ class _TransferReplayer(TransferCreator):
         may_end = permissions.may_target(tables, tables.caller, item.flags, hold)
         return may_end and (may_debit or not item.flags & POST)
 
+    def _fill_in_from_hold(self, item: Item, hold: Row) -> None:
+        """Complete a capture that its sender has stored as it was sent, and not as the ledger recorded it."""
+        ids = self._tables.accounts.ids
+        item.debit, item.credit = hold.debit, hold.credit
+        item.debit_account, item.credit_account = ids[hold.debit], ids[hold.credit]
+        item.reference, item.code = item.reference or hold.reference, item.code or hold.code
+        item.metadata = item.metadata or hold.metadata
+
     def _create_without_hold(self, item: Item, time: int) -> CreateTransferResult:
         """Store a post, void or ADJUST whose hold has expired as a plain transfer (rule 3)."""
         hold = self._find_target(item)
@@ -447,6 +455,11 @@ class _TransferReplayer(TransferCreator):
         is_post = item.flags & POST
         if self._sender and self._tables.prefix and not self._may_replace(item, hold):
             return CreateTransferResult.PENDING_TRANSFER_EXPIRED
+        if is_post and self._sender:
+            # The hold does not show how much was left to capture, because a lost request may have changed that.
+            if not item.has_amount:
+                return CreateTransferResult.PENDING_TRANSFER_EXPIRED
+            self._fill_in_from_hold(item, hold)
         if is_post and self.version >= SENDER_REPLAYS_VERSION:
             item.metadata = encode_metadata(decode_metadata(item.metadata) | marks_of(item.target_id, item.flags))
         item.flags &= ~(POST | VOID | KEEP_REST | ADJUST)
