@@ -87,3 +87,14 @@ async def test_the_lookups_that_shared_a_request_with_an_old_id_are_answered() -
         assert node.arrivals[0].params[0] == ["old", "a", "b"]
         node.usual = look_up
         assert await old == [record("old")]
+
+
+async def test_lookups_that_are_too_many_together_for_a_nodes_memory_are_answered_apart() -> None:
+    async with node_and_client() as (node, client):
+        node.usual = lambda one: one.refuse("unavailable/memory") if len(one.params[0]) > 2 else look_up(one)
+        ids = [*"abcdefgh"]
+
+        found = await asyncio.gather(*(client.lookup_accounts([id_], deadline_s=3) for id_ in ids))
+
+        assert node.arrivals[0].params[0] == ids
+        assert found == [[record(id_)] for id_ in ids]
