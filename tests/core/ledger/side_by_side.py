@@ -30,7 +30,7 @@ from raftpay.model import (
     TransferQuery,
     UpdateAccount,
 )
-from raftpay.model.types import COMMAND_VERSION
+from raftpay.model.types import COMMAND_VERSION, ChangeFreeze
 from raftpay.server.writes.write_replies import find_receipts
 from tests.core.ledger.model import LedgerModel
 from tests.core.ledger.model_cards import FORCED
@@ -76,7 +76,8 @@ class SideBySide:
         assert self.second.apply(msgspec.msgpack.decode(msgspec.msgpack.encode(command), type=Command)) == expected
         assert self.real.receipts == self.second.receipts == self.model.receipts
         for request, (_, names) in zip(command.requests, expected, strict=True):
-            self.counts.update(f"{PREFIXES[type(request)]} {name}" for name in names)
+            is_freeze = isinstance(request, AuditEvent) and isinstance(request.change, ChangeFreeze)
+            self.counts.update(f"{'operator' if is_freeze else PREFIXES[type(request)]} {name}" for name in names)
             if isinstance(request, Operate) and request.action is OperatorAction.FORCE_OVERDRAFT_LIMIT:
                 self.cut.add(request.account_id)
         self.check_state()

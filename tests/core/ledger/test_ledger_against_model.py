@@ -26,7 +26,7 @@ EXAMPLES_ASKED = int(os.environ.get("RAFTPAY_LEDGER_EXAMPLES", "0"))
 EXAMPLES = EXAMPLES_ASKED or 60
 STEPS = 40
 # Together they reach every result.
-SEEDS = (*range(20), 24, 27, 42, 43, 32, 100, 101, 102, 104)
+SEEDS = (*range(20), 24, 27, 42, 43, 32, 100, 101, 117, 102, 104)
 SEED_COMMANDS = 50
 SIZES = ((1, 1), (3, 7), (8, 30))
 # Rows, holds and failed ids are numbered from 0, or pass a number of 31 or 32 bits, or of ten digits, on the way.
