@@ -6,7 +6,7 @@ from hashlib import sha256
 from random import Random
 from uuid import UUID
 
-from msgspec import msgpack, structs
+from msgspec import Raw, msgpack, structs
 
 from raftpay.core.ledger.slices import run_slices
 from raftpay.model import (
@@ -42,16 +42,24 @@ def digest_of(replies):
     """Of (query, reply) pairs. It leaves out the statuses in pages, because 0.12.0 had wrong ones for changed holds.
 
     It also leaves out the two empty fields of a freeze, which make an account a map of 16 fields instead of 14. A null
-    overdraft limit counts as the 0 that was recorded for it.
+    overdraft limit counts as the 0 that was recorded for it, and a hold's `last_amount` is left out.
     """
     digest = sha256()
     for (operation, _, _), sent in replies:
         reply = sent.replace(b"\xabfreeze_only\xa0\xadfreeze_reason\xa0", b"")
         reply = reply.replace(b"\xde\x00\x10\xa2id", b"\x8e\xa2id") if reply != sent else reply
         reply = reply.replace(b"\xafoverdraft_limit\xc0", b"\xafoverdraft_limit\x00")
+        if operation is Operations.lookup_transfers and b"last_amount" in reply:
+            reply = msgpack.encode([_without_last_amount(record) for record in msgpack.decode(reply, type=list[Raw])])
         is_page = operation is Operations.account_transfers
         digest.update(re.sub(rb"pending_status.(pending|posted|voided|expired)", b"", reply) if is_page else reply)
     return digest.hexdigest()[:8]
+
+
+def _without_last_amount(record):
+    """It is the last field of a map whose third byte is the number of fields."""
+    fields, has_it, _ = bytes(record).partition(b"\xablast_amount")
+    return Raw(fields[:2] + bytes([fields[2] - 1]) + fields[3:]) if has_it else record
 
 
 class Story:
