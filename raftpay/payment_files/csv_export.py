@@ -52,15 +52,9 @@ def group_columns(lines: Sequence[GroupTotals], decimals_of: Callable[[str], int
     """Return the totals of groups of accounts as columns of text, in the order of GROUP_COLUMNS or PERIOD_COLUMNS."""
     currencies = [line.currency for line in lines]
     decimals = {currency: decimals_of(currency) for currency in set(currencies)}
-    exponents = set(decimals.values())
-    sums = []
-    for name in PERIOD_SUMS if lines and isinstance(lines[0], PeriodTotals) else SUMS:
-        figures = map(attrgetter(name), lines)
-        if len(exponents) == 1:
-            sums.append(money.format_all(figures, *exponents))
-        else:
-            pairs = zip(figures, currencies, strict=True)
-            sums.append([money.format(figure, currency, exponent=decimals[currency]) for figure, currency in pairs])
+    exponents = [decimals[currency] for currency in currencies]
+    names = PERIOD_SUMS if lines and isinstance(lines[0], PeriodTotals) else SUMS
+    sums = [money.format_all(map(attrgetter(name), lines), exponents) for name in names]
     return [[line.group for line in lines], currencies, [str(line.accounts) for line in lines], *sums]
 
 

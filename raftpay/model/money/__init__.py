@@ -8,7 +8,7 @@ this module, so "12.34" means the same everywhere.
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from raftpay.errors import ConfigError
@@ -109,8 +109,10 @@ def format(amount: int, currency: str, *, exponent: int | None = None) -> str:
     return f"{digits[:-places]}.{digits[-places:]}"
 
 
-def format_all(amounts: Iterable[int], exponent: int) -> list[str]:
-    """Do what `format` does for many amounts with the same number of decimals, in about half the time."""
+def format_all(amounts: Iterable[int], exponents: Sequence[int]) -> list[str]:
+    """Do what `format` does for many amounts. It takes about half the time if all have the same exponent."""
+    if not exponents or exponents.count(exponent := exponents[0]) < len(exponents):
+        return [format(amount, "", exponent=places) for amount, places in zip(amounts, exponents, strict=True)]
     if exponent == 0:
         return [*map(str, amounts)]
     zero = format(0, "", exponent=exponent)

@@ -111,4 +111,5 @@ def test_a_code_without_a_minor_unit_is_not_called_unknown(currency: str) -> Non
 
 @given(st.lists(st.integers(-1100, 1100) | st.integers()), st.integers(0, money.EXPONENT_MAX) | st.integers(0, 3))
 def test_many_amounts_are_formatted_like_each_alone(amounts, exponent):
-    assert money.format_all(amounts, exponent) == [money.format(amount, "X", exponent=exponent) for amount in amounts]
+    expected = [money.format(amount, "X", exponent=exponent) for amount in amounts]
+    assert money.format_all(amounts, [exponent] * len(amounts)) == expected
