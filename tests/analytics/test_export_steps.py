@@ -1,9 +1,9 @@
 """A step of an export loads only its own rows, and the earlier ones on which those depend."""
 
-import io
+from tempfile import NamedTemporaryFile
 
+import duckdb
 import msgspec
-import pyarrow.parquet as pq
 import pytest
 
 from raftpay.analytics.export_tables import ExportLayout, day_files
@@ -37,7 +37,15 @@ def exported(stored, table: str, *, first_row: int, accounts: range) -> list[dic
     rows = range(segment.transfers.last)[first_row:]
     names = stored.account_ids, stored.account_currencies
     files = day_files(segment, *names, rows=rows, accounts=accounts, layout=ExportLayout(3, internal=True))
-    return [row for file in files if file.table == table for row in pq.read_table(io.BytesIO(file.data)).to_pylist()]
+    return [row for file in files if file.table == table for row in rows_of(file.data)]
+
+
+def rows_of(parquet: bytes) -> list[dict]:
+    with NamedTemporaryFile() as file, duckdb.connect() as database:
+        file.write(parquet)
+        file.flush()
+        rows = database.execute("SELECT to_json(t) FROM read_parquet(?) t", [file.name]).fetchall()
+    return [msgspec.json.decode(row) for (row,) in rows]
 
 
 def test_a_transaction_is_internal_although_its_legs_were_in_an_earlier_step(stored):
